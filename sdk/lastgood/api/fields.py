@@ -1,4 +1,7 @@
-"""The request and response for comparing the saves of one program version with those of another."""
+"""The request and response for comparing the saves of one program version with those of another.
+
+`operation.py` defines the base classes (`Question` is a read) and `reach`, the access of restricted tokens.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Requests and responses of the key-value store. consul.py declares Consul's API for the same keys."""
+"""Requests and responses of the key-value store. consul.py declares Consul's API for the same keys.
+
+`operation.py` defines the base classes (`Question` is a read, `Accountable` is a logged change) and `reach`, the access
+of restricted tokens.
+"""
 
 from __future__ import annotations
 

@@ -8,6 +8,9 @@ declaration, so they cannot disagree. Decoding rejects unknown fields and wrong 
 and `bin` in MessagePack. Default values are not sent, so an older node receives new fields only if they are used.
 
 Programs can import this module's top-level names from `lastgood.requests`, so they cannot be renamed.
+
+The base classes of requests are `Question` (a read), `Nothing` (no fields), `Seated` (a change that can be retried
+safely), `Signed` (a change whose events name its author) and `Accountable` (one that is also logged).
 """
 
 from __future__ import annotations
@@ -214,7 +217,7 @@ class Operation:
     content: Content
     body: Body
     own_errors: tuple[str, ...]  # error codes in addition to those that the request's fields imply
-    reach: Reaches | None
+    reach: Reaches | None  # the access that a token which is restricted to prefixes has
 
     @cached_property
     def http_fields(self) -> tuple[str, ...]:

@@ -1,4 +1,7 @@
-"""The request and response for looking up a route. The routing rules are stored as keys; see `lastgood.routes`."""
+"""The request and response for looking up a route. The routing rules are stored as keys; see `lastgood.routes`.
+
+`operation.py` defines the base classes (`Question` is a read) and `reach`, the access of restricted tokens.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""The hash that assigns names to weighted shares, such as the users of a service to its versions.
+"""The hash that splits names into weighted buckets, called *shares*, such as a service's users among its versions.
 
-It must never change, or users would be sent back to versions that they have already left. The hash and the limits match
+It must never change, or users would be sent back to versions that they have already left. The hash and its ranges match
 NGINX's `split_clients`, so that both choose the same version for a user.
 """
 
@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from functools import lru_cache
 from typing import Final
 
-PARTS: Final = 10_000  # Shares are measured in parts of 0.01 %.
+PARTS: Final = 10_000  # The total of all shares, which are measured in parts of 0.01 % (basis points).
 _MURMUR_FACTOR: Final = 0x5BD1E995
 _UINT32_MAX: Final = 0xFFFFFFFF
 
@@ -21,15 +21,17 @@ def hash_of(name: str) -> int:
     """Returns the 32-bit MurmurHash2 of the UTF-8 encoded name, with seed 0."""
     encoded = name.encode("utf-8", "surrogatepass")
     size = len(encoded)
-    words, lanes, lane_mask = _word_layouts(size // 4)
+    word_format, lane_format, lane_mask = _word_layouts(size // 4)
     # Each word gets a 64-bit lane of one large integer, because mixing them all together is faster than a loop.
-    mixed_words = int.from_bytes(lanes.pack(*words.unpack_from(encoded)), "little") * _MURMUR_FACTOR & lane_mask
+    mixed_words = (
+        int.from_bytes(lane_format.pack(*word_format.unpack_from(encoded)), "little") * _MURMUR_FACTOR & lane_mask
+    )
     mixed_words = (mixed_words ^ ((mixed_words >> 24) & lane_mask)) * _MURMUR_FACTOR & lane_mask
     digest = size
-    for word in lanes.unpack(mixed_words.to_bytes(lanes.size, "little")):
+    for word in lane_format.unpack(mixed_words.to_bytes(lane_format.size, "little")):
         digest = (digest * _MURMUR_FACTOR & _UINT32_MAX) ^ word
     if size % 4:
-        tail = int.from_bytes(encoded[words.size :], "little")
+        tail = int.from_bytes(encoded[word_format.size :], "little")
         digest = (digest ^ tail) * _MURMUR_FACTOR & _UINT32_MAX
     digest = (digest ^ (digest >> 13)) * _MURMUR_FACTOR & _UINT32_MAX
     return digest ^ (digest >> 15)
@@ -45,17 +47,17 @@ def _word_layouts(word_count: int) -> tuple[struct.Struct, struct.Struct, int]:
     )
 
 
-def limits_of(parts: Sequence[int]) -> list[int]:
-    """Returns the limit of each share. A name belongs to the first share whose limit is above its hash.
+def limits_of(weights: Sequence[int]) -> list[int]:
+    """Returns the upper bound of each share's hash range. A name belongs to the first share that ends above its hash.
 
-    `parts` holds the sizes of the shares, which total at most `PARTS`. Each is rounded as in NGINX. If they add up to
-    100 %, the last limit is above all hashes, as with `*` in NGINX.
+    `weights` holds the sizes of the shares, at most `PARTS` in total. Each is rounded as in NGINX. If they add up to
+    100 %, the last bound is above all hashes, as with `*` in NGINX.
     """
-    limits = []
-    total_parts = 0
-    limit = 0
-    for share_parts in parts:
-        total_parts += share_parts
-        limit += share_parts * _UINT32_MAX // PARTS
-        limits.append(_UINT32_MAX + 1 if total_parts == PARTS else limit)
-    return limits
+    upper_bounds = []
+    total_weight = 0
+    upper_bound = 0
+    for weight in weights:
+        total_weight += weight
+        upper_bound += weight * _UINT32_MAX // PARTS
+        upper_bounds.append(_UINT32_MAX + 1 if total_weight == PARTS else upper_bound)
+    return upper_bounds

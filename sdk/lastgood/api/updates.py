@@ -1,4 +1,8 @@
-"""Requests and responses for updates, which roll back one or several spaces unless they are confirmed in time."""
+"""Requests and responses for updates, which roll back one or several spaces unless they are confirmed in time.
+
+`operation.py` defines the base classes (`Question` is a read, `Accountable` is a logged change) and `reach`, the access
+of restricted tokens.
+"""
 
 from __future__ import annotations
 

@@ -1,9 +1,13 @@
 """Detects that a function may have replaced an object by a copy, which lacks the object's undeclared fields.
 
-Refusing every change that removes one object and adds another would block all capped lists. A new object is therefore
-suspect only if it has a *trait* of a removed one: its place, its key, the value of a field, or an item of that value.
+Refusing every change that removes one object and adds another would block all lists of bounded length. A new object is
+therefore suspect only if it has a *trait* of a removed one: its path, its key, the value of a field, or an item of that
+value.
 Decoding creates a separate Python object for most strings and numbers. A copy shares these with its original, and an
 equal new object does not.
+
+An *undeclared* field is stored, but missing from the caller's class. An `Origin` links a loaded object to its stored
+fields (`origins.py`).
 """
 
 from __future__ import annotations
@@ -88,9 +92,7 @@ def _find_copied(
 
 
 def _field_traits(instance: Any, field_names: list[str], *, by_identity: bool = False) -> Iterator[Hashable]:
-    """Yields the traits of an object's fields. With `by_identity`, strings and numbers that are merely equal do not
-    match.
-    """
+    """Yields the traits of an object's fields. With `by_identity`, merely equal strings and numbers do not match."""
     for name in field_names:
         value = get_field(instance, name)
         if value is not MISSING and value is not None:

@@ -12,9 +12,9 @@ from typing import Final
 from lastgood.errors import LastgoodError, Refused
 from lastgood.requests import PauseWrites
 
-UNPAUSED_ATTEMPTS: Final = 3
+UNPAUSED_ATTEMPTS: Final = 3  # the number of conflicts before the first pause
 PAUSES_MAX: Final = 2
-FUNCTION_S_MAX: Final = 1.0
+FUNCTION_S_MAX: Final = 1.0  # a caller's function that runs longer would outlast the pause
 PAUSE_S: Final = 1.2  # includes time for the load and the save
 
 
@@ -26,21 +26,22 @@ class WriterPause:
     ) -> None:
         self._send = send
         self._names = list(names)
-        self._pauses_left = PAUSES_MAX if is_enabled else 0
-        self._lost_attempts = 0
+        self._remaining_pauses = PAUSES_MAX if is_enabled else 0
+        self._conflict_count = 0
         self._tx_id = ""
-        self.is_due = False
+        self.is_due = False  # whether the next attempt should pause the other writers
         self.paused_names: set[str] = set()
         """The spaces that may be paused, including those whose request has had no response."""
 
-    def record_loss(self, contended_name: str | None, function_s: float) -> None:
-        """Records a conflict, and decides whether the next attempt pauses. `function_s` is the run time of the caller's
-        function.
+    def record_conflict(self, contended_name: str | None, function_s: float) -> None:
+        """Records a conflict, and decides whether the next attempt pauses.
+
+        `function_s` is the run time of the caller's function.
         """
-        self._lost_attempts += 1
+        self._conflict_count += 1
         self._names.sort(key=lambda name: name != contended_name)
-        can_help = self._pauses_left > 0 and function_s <= FUNCTION_S_MAX
-        self.is_due = can_help and self._lost_attempts >= UNPAUSED_ATTEMPTS
+        can_help = self._remaining_pauses > 0 and function_s <= FUNCTION_S_MAX
+        self.is_due = can_help and self._conflict_count >= UNPAUSED_ATTEMPTS
 
     async def begin(self, tx_id: str) -> None:
         """Pauses the spaces until the transaction `tx_id` arrives. A refusal is not an error."""
@@ -48,7 +49,7 @@ class WriterPause:
         # The contended space goes first. If another call has paused it, pausing the others would be useless.
         await self._request(self._names[0], PAUSE_S)
         if self.paused_names:
-            self._pauses_left -= 1
+            self._remaining_pauses -= 1
             await asyncio.gather(*(self._request(name, PAUSE_S) for name in self._names[1:]))
 
     async def end(self) -> None:

@@ -1,4 +1,8 @@
-"""Converts a changed state to dicts and lists, in which each loaded object has its undeclared fields again."""
+"""Converts a changed state to dicts and lists, in which each loaded object has its undeclared fields again.
+
+An *undeclared* field is stored, but missing from the caller's class. `origins.py` records these fields when the state
+is loaded.
+"""
 
 from __future__ import annotations
 
@@ -23,16 +27,17 @@ class Rebuilder:
 
     origins: Origins
     encoding: Kind
-    excluded: Collection[str]
+    excluded: Collection[str]  # the fields that the codec does not save, as `Class.field`
     has_codec: bool
     omits_defaults: bool
-    """A stored default would hide the value that a codec reads from the field's other name."""
+    """Whether unchanged defaults of fields that the stored schema lacks are omitted. If such a field was renamed, its
+    default would hide the value that is stored under the other name."""
     is_versioned: bool
     """False if a plain class may have saved the state. Such a class can replace one field by another."""
     was_json: bool
     visited: list[tuple[Path, Any]] = dataclasses.field(default_factory=list)
     """All objects and dicts of the changed state."""
-    differs_from_class: bool = False
+    differs_from_class: bool = False  # set once an undeclared field has been added, or a declared one omitted
 
     def rebuild(self, value: Any, path: Path) -> Any:
         """Returns `value` as plain data. Raises Unsavable if stored data would be lost."""
@@ -99,9 +104,7 @@ class Rebuilder:
         return {name: None for name in origin.stored if name in rebuilt_fields} | rebuilt_fields
 
     def _undeclared_fields(self, origin: Origin) -> dict[Any, Any]:
-        """Returns the undeclared fields of an object in this state's encoding. Raises Unsavable if that would alter
-        them.
-        """
+        """Returns an object's undeclared fields in this state's encoding. Raises Unsavable if that alters them."""
         fields = origin.undeclared
         if origin.encoding is self.encoding:
             return fields

@@ -62,7 +62,7 @@ _ORIGINAL_KEY_FIELD: Final = 2
 
 
 def _split_identity(identity: str) -> list[str]:
-    """Returns the cluster's key, recovery count, original key and name. All are empty if the identity is unknown."""
+    """Returns the cluster's key (its unique ID), recovery count, original key and name, or four empty strings."""
     return identity.split(" ", 3) if " " in identity else ["", "", "", ""]
 
 

@@ -15,9 +15,7 @@ Token: TypeAlias = str | Path | Callable[[], str]
 
 
 class NoToken(aiohttp.ClientError):
-    """The token function failed or returned an invalid token. This can be temporary, while a file is being
-    rewritten.
-    """
+    """The token function failed or returned an invalid token, possibly only while its file is being rewritten."""
 
 
 class Credentials:
@@ -35,7 +33,7 @@ class Credentials:
         self._origins = frozenset(origin_of(url) for url in endpoints)
 
     def for_endpoints(self, endpoints: Sequence[str]) -> Credentials:
-        """Returns credentials with the same token for other endpoints, which were read from a cluster's keys."""
+        """Returns credentials with the same token for other endpoints, which were read from the key-value store."""
         known_hosts = {host for _, host, _ in self._origins}
         trusted_urls = [url for url in endpoints if may_receive_token(url, known_hosts)]
         credentials = Credentials(None, trusted_urls)
@@ -74,7 +72,7 @@ class Credentials:
 
 
 def may_receive_token(url: str, known_hosts: Container[str | None]) -> bool:
-    """Returns whether a token may be sent to an address that was read from a cluster's keys.
+    """Returns whether a token may be sent to an address that was read from a cluster's key-value store.
 
     Without TLS, it is sent only to known hosts. Otherwise, any client that may write keys could redirect it.
     """

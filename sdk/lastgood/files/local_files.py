@@ -98,13 +98,13 @@ def copy_database(path: str) -> BinaryIO:
         return open(copy, "rb")
 
 
-def prepare_for_replacement(path: str | os.PathLike[str], head: bytes = b"") -> None:
+def prepare_for_replacement(path: str | os.PathLike[str], leading_bytes: bytes = b"") -> None:
     """Prepares the file at `path` to be replaced. If it is a database, merges SQLite's log and journal into it.
 
-    `head` is the beginning of the new content, if that may be a database. Raises OSError if a program has the database
-    open.
+    `leading_bytes` is the beginning of the new content, if that may be a database. Raises OSError if a program has the
+    database open.
     """
     path = os.path.realpath(path)
     if any(os.path.isfile(path + suffix) for suffix in ("", *SIDECAR_SUFFIXES)):
-        with _start_helper("clear", path, "database" if head.startswith(MAGIC) else "other") as process:
+        with _start_helper("clear", path, "database" if leading_bytes.startswith(MAGIC) else "other") as process:
             _wait_for_helper(process, path)

@@ -1,6 +1,9 @@
 """Records of steps that were *set aside* because a cluster can never execute them.
 
 These records block nothing. They are reported until a user deletes them.
+
+A *step* is a snapshot, rollback or update that spans the fleet (`steps.py`). A `KeyStep` is unrelated: it is one
+operation of a key-value transaction.
 """
 
 from __future__ import annotations
@@ -18,7 +21,7 @@ from lastgood.keys import Keys
 from lastgood.requests import KeyStep
 
 ASIDE: Final = "fleet/aside/"  # the key prefix of the records
-ASIDE_MAX: Final = 100  # a further record replaces the oldest
+RECORDS_MAX: Final = 100  # a further record replaces the oldest
 _REASON_CHARS_MAX: Final = 1_000
 T = TypeVar("T")
 
@@ -47,11 +50,11 @@ async def set_aside(
     now = await first_cluster.stream.ask(requests.GetTime())
     record = SetAsideRecord(now.at, description, str(reason)[:_REASON_CHARS_MAX])
     newest_first = sorted((await first_cluster.kv.list(ASIDE)).entries, key=lambda entry: -entry.modify_index)
-    evictions = [KeyStep("delete", entry.key) for entry in newest_first[ASIDE_MAX - 1 : ASIDE_MAX]]
+    evictions = [KeyStep("delete", entry.key) for entry in newest_first[RECORDS_MAX - 1 : RECORDS_MAX]]
     await first_cluster.kv.txn([*extra_ops, *evictions, KeyStep("set", ASIDE + name, msgspec.json.encode(record))])
 
 
-def set_aside_records(entries: Iterable[KeyEntry]) -> dict[str, SetAsideRecord]:
+def decode_set_aside_records(entries: Iterable[KeyEntry]) -> dict[str, SetAsideRecord]:
     """Returns the records among these keys, by key."""
     records = {entry.key: decode_entry(entry, SetAsideRecord) for entry in entries if entry.key.startswith(ASIDE)}
     return {key: record for key, record in records.items() if record is not None}

@@ -1,4 +1,9 @@
-"""The activity history of a fleet, in which the rows that the clusters have for one step are merged into one."""
+"""Merges the activity histories of a fleet's clusters.
+
+A *step* is an operation that spans the fleet (`steps.py`). Each cluster has its own row for it, called a *part*, and
+the merged history has one. A row is a `Happening`, whose field names are released: `what` is its description, `named`
+lists its first few spaces, and `spaces` and `undone` count the affected spaces and the reverted changes.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +20,7 @@ from lastgood.api.events import NAMED, rollback_text
 from lastgood.api.operation import FLEET_KEYS
 from lastgood.connection.calls import LISTING_LIMIT_MAX, iterate_listing
 from lastgood.connection.stream import Stream
-from lastgood.fleet.aside import set_aside_records
+from lastgood.fleet.aside import decode_set_aside_records
 from lastgood.fleet.ids import UNDO_LABEL_PATTERN, to_fleet_label
 
 _decode_events: Final = msgspec.msgpack.Decoder(list[dict[str, Any]]).decode
@@ -25,7 +30,7 @@ class ClusterRow(NamedTuple):
     """One row of a cluster's history, which may be that cluster's part of a fleet step.
 
     `step_id` is the same for all parts of a step, and None if the row cannot belong to one. `details` is the event of a
-    bulk rollback, or contains the notice of an update.
+    bulk rollback, or contains the warning that an update has reported (`Update.notice`).
     """
 
     row: Happening
@@ -37,7 +42,7 @@ async def read_cluster_history(
     stream: Stream, request: requests.ListHistory, with_fleet_id: Callable[[Update], Update]
 ) -> list[ClusterRow]:
     """Returns the history of one cluster. `with_fleet_id` gives an update its fleet-wide ID."""
-    rows: list[Happening] = await stream.ask(replace(request))
+    rows: list[Happening] = await stream.ask(replace(request))  # each cluster gets its own copy of the request
     updates_request = requests.ListUpdates(limit=request.limit, consistency=request.consistency)
     updates = {update.id: with_fleet_id(update) for update in await stream.ask(updates_request)}
     # A row loses its undo label once that label has been used, but the event keeps it.
@@ -58,14 +63,18 @@ async def read_cluster_history(
                 return ClusterRow(row, details["undo"], details)
         return ClusterRow(row, None, {})
 
-    # A rollback below the fleet's own prefix has no spaces: it only gives new epochs after a rollback of keys.
+    # `_fence` in steps.py assigns new epochs by a rollback of the prefix FLEET_KEYS, which matches no space. That is an
+    # implementation detail, so its rows are omitted.
     return [part for part in map(identify_step, rows) if part.details.get("prefix") != FLEET_KEYS]
 
 
 def problem_rows(
-    fleet_keys: list[KeyEntry], pending_steps: list[str], outages: dict[str, str], now: str
+    key_entries: list[KeyEntry], pending_steps: list[str], outages: dict[str, str], now: str
 ) -> list[Happening]:
-    """Returns rows that no cluster's history has: for outages, pending steps, and steps that were set aside."""
+    """Returns rows that no cluster's history has: for outages, pending steps, and failed steps (`aside.py`).
+
+    They have the kind `node`, like other faults. The state `trouble` denotes a fault, and `open` means in progress.
+    """
     rows = [
         Happening(now, now, "node", f"cluster {name} is down", "trouble", reason=reason)
         for name, reason in outages.items()
@@ -73,12 +82,15 @@ def problem_rows(
     rows += [Happening(now, now, "node", description, "open") for description in pending_steps]
     return rows + [
         Happening(record.at, record.at, "node", record.what, "trouble", reason=record.why)
-        for record in set_aside_records(fleet_keys).values()
+        for record in decode_set_aside_records(key_entries).values()
     ]
 
 
 def merge_histories(histories: dict[str, list[ClusterRow]], last_copied_id: int) -> list[Happening]:
-    """Returns the rows of all clusters, newest first. `last_copied_id` is `FleetMap.copied`."""
+    """Returns the rows of all clusters, newest first.
+
+    `last_copied_id` is the ID of the last update before one cluster was split into this fleet.
+    """
     groups: dict[object, dict[str, ClusterRow]] = {}
     for name in sorted(histories):  # the first cluster's part comes first, and represents the whole step
         for position, part in enumerate(histories[name]):
@@ -100,13 +112,15 @@ def _merge_parts(parts: dict[str, ClusterRow], last_copied_id: int) -> Happening
     if step_id is None and len(parts) == 1 and row.kind not in ("route", "keys"):
         return replace(row, what=f"{name}: {row.what}", undo=to_fleet_label(name, row.undo))
     if step_id is None or (row.update is not None and row.update <= last_copied_id):
+        # There is only one row, or all are copies from before the split, so their counts must not be added up.
         return row
     rows = [part.row for part in parts.values()]
-    named_spaces = [space for part_row in rows for space in part_row.named][:NAMED]
+    named_spaces = [space for part_row in rows for space in part_row.named][:NAMED]  # a row lists at most this many
     if row.update is None:
+        # `made` counts the spaces that the rollback deleted because they were created after its target.
         totals = {key: sum(part.details[key] for part in parts.values()) for key in ("changed", "made", "restored")}
         deleted_spaces = [space for part in parts.values() for space in part.details.get("deleted", ())]
-        description = row.what.removesuffix(rollback_text(details, row.named))  # keeps the text about a route
+        description = row.what.removesuffix(rollback_text(details, row.named))  # keeps any text that precedes it
         description += rollback_text({**details, **totals, "deleted": deleted_spaces}, named_spaces)
     else:
         notices = [(part.row.what, part.details["notice"]) for part in parts.values() if part.row is not row]

@@ -1,6 +1,9 @@
 """Translates update IDs and undo labels between their local and fleet-wide forms.
 
 Each cluster numbers its own updates and rollbacks, so the fleet-wide form also identifies the cluster.
+
+An *undo label* names the snapshots that reverse a rollback. A *part* is one cluster's share of an update that spans the
+fleet (`steps.py`).
 """
 
 from __future__ import annotations
@@ -24,6 +27,7 @@ def to_fleet_update_id(fleet_map: FleetMap, cluster: str, local_id: int, keys: s
 
     A part of a fleet update, which is recognized by its `keys`, gets the ID of the whole update.
     """
+    # Updates up to the ID `copied` predate the split into a fleet, so all clusters have them under the same ID.
     keeps_id = cluster == fleet_map.first or local_id <= fleet_map.copied
     cluster_number = 0 if keeps_id else ord(cluster) - ord("a") + 1
     return parent_update_id(keys) or cluster_number * IDS_PER_CLUSTER + local_id

@@ -1,4 +1,7 @@
-"""Serves the list requests of a fleet by merging the responses of all reachable clusters."""
+"""Serves the list requests of a fleet by merging the responses of all reachable clusters.
+
+A *member* is the client of one cluster. `replace(request)` gives each of them its own copy of the request.
+"""
 
 from __future__ import annotations
 
@@ -116,13 +119,13 @@ async def list_history(fleet: Fleet, request: requests.ListHistory) -> list[Happ
     histories = await fleet.query_all(
         lambda member: history.read_cluster_history(member.stream, request, partial(fleet.with_fleet_id, member))
     )
-    fleet_keys = []
+    key_entries = []
     if fleet.first.name in histories:
         listing = await fleet.first.stream.ask(requests.ListKeys(prefix=FLEET_KEYS, consistency=request.consistency))
-        fleet_keys = listing.entries
+        key_entries = listing.entries
     outages = {name: fleet.down.get(name, "") for name in fleet.members if name not in histories}
     now = datetime.now(UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
-    rows = history.problem_rows(fleet_keys, describe_pending_steps(fleet_keys), outages, now)
+    rows = history.problem_rows(key_entries, describe_pending_steps(key_entries), outages, now)
     rows += history.merge_histories(histories, fleet.map.copied)
     return sorted(rows, key=attrgetter("at"), reverse=True)[: request.limit]
 

@@ -21,7 +21,7 @@ class FleetMap(Struct, frozen=True, forbid_unknown_fields=True):
     """Assigns each space to its *home* cluster.
 
     clusters: The node addresses of each cluster, by its name, which is one letter.
-    shares: The letter of the home cluster for each of the 1,024 shares into which space names are hashed.
+    shares: The letter of the home cluster for each of the 1,024 hash ranges (*shares*) of space names.
     copied: The ID of the last update before one cluster was split into these. Each has a copy of all updates up to it.
     """
 

@@ -1,7 +1,8 @@
 """Closes inherited connections and locks in a forked child, because they belong to the parent.
 
 A forked child has a copy of every descriptor. While any copy is open, the kernel keeps the connection alive or the lock
-held. A child that outlives its parent would therefore keep the parent's guards open and its arena directories locked.
+held. A child that outlives its parent would therefore keep the parent's guards open and the directories of its arenas
+(`lastgood.arena`) locked.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ import threading
 from typing import Any, Final, Protocol
 from weakref import WeakSet
 
+# The error message for a client that is used in a forked child.
 FORKED: Final = "this client was opened before a fork and is the parent's: connect again in this process"
 
 

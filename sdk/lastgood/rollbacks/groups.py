@@ -33,7 +33,7 @@ GROUPS_MAX: Final = 32  # each group, and its undo, uses two of the 256 bulk ope
 # The cluster keeps idempotency keys this long. After that, the same command probably refers to a new incident.
 RESUME_MS_MAX: Final = 3_600_000
 HISTORY_ROWS: Final = 1_000
-REASON_CHARS_MAX: Final = 960  # leaves space for the group's tag
+REASON_CHARS_MAX: Final = 960  # leaves space for `Record.next_tag`, which is appended
 
 
 class GroupClient(Client, Protocol):
@@ -50,7 +50,7 @@ def undoes_groups(request: PostRollbacks) -> bool:
 class GroupedRollback:
     """Starts or resumes one rollback in groups.
 
-    `typed_moment` is the moment as the caller wrote it, such as "10m ago". Unlike the resolved time, it stays the same
+    `moment_as_typed` is the moment as the caller wrote it, such as "10m ago". Unlike the resolved time, it is the same
     when a command is rerun.
     """
 
@@ -58,7 +58,7 @@ class GroupedRollback:
         self,
         store: GroupClient,
         request: PostRollbacks,
-        typed_moment: str,
+        moment_as_typed: str,
         group_size: int | None,
         on_progress: OnProgress | None,
     ) -> None:
@@ -69,7 +69,7 @@ class GroupedRollback:
         self._group_size = group_size
         self._on_progress = on_progress
         self._records = RecordStore(Keys(store))
-        command = (replace(request, at=UNSET, idempotency_key=None, dry_run=False), typed_moment)
+        command = (replace(request, at=UNSET, idempotency_key=None, dry_run=False), moment_as_typed)
         self._request_digest = sha256(msgspec.json.encode(command)).hexdigest()[:32]
         self._unknown_path_errors: list[NotFound] = []  # from groups in which no space has the requested path
 
@@ -110,7 +110,7 @@ class GroupedRollback:
             if record.request_digest == self._request_digest and is_unfinished and is_recent:
                 await self._divide(record)
                 return record
-        groups = await self._groups_of_undo(records) if undoes_groups(request) else [Group()]
+        groups = await self._plan_undo_groups(records) if undoes_groups(request) else [Group()]
         record_id = sha256(self._store.idempotency_key().encode()).hexdigest()[:8]
         record = Record(
             format=1,
@@ -159,7 +159,7 @@ class GroupedRollback:
             for after, until in pairwise([group.after, *group_names[size - 1 : -1 : size], group.until])
         ]
 
-    async def _groups_of_undo(self, records: list[Record]) -> list[Group]:
+    async def _plan_undo_groups(self, records: list[Record]) -> list[Group]:
         """Marks the original rollback as undone, and returns the groups that reverse it, starting with its last."""
         label = self._request.to
         original = next((record for record in records if record.undo_label == label), None)
@@ -240,13 +240,13 @@ class GroupedRollback:
             )
 
     def _recorded_result(self, group: Group) -> SpacesRolledBack:
-        """Rebuilds the result of a group from the counts in its record."""
+        """Rebuilds the result of a group from the counts in its record. `SpacesRolledBack` documents the fields."""
         counts = group.counts
         return SpacesRolledBack(
             self._request.prefix,
             changed=counts.get("changed", 0),
             writes=counts.get("writes", 0),
-            made=0,
+            made=0,  # a rollback in groups neither deletes new spaces nor restores deleted ones
             restored=0,
             dry_run=self._request.dry_run,
             seen=counts.get("seen", 0),

@@ -29,7 +29,7 @@ class Group(Struct, omit_defaults=True):
     to: str | None = None  # in an undo, the label that this group returns to
     is_whole_label: bool = False  # the label alone selects the spaces, so the request needs no range
     undo: str | None = None  # the label that undoes this group, once it has changed something
-    counts: dict[str, int] = {}  # from the response
+    counts: dict[str, int] = {}  # the numbers in this group's response, by field name
 
 
 class Record(Struct):
@@ -40,15 +40,15 @@ class Record(Struct):
 
     format: Literal[1]
     id: str
-    request_digest: str
+    request_digest: str  # identifies the command, so that running it again resumes this rollback
     at: str | None  # the resolved moment, unless it is a label
     started_ms: int
     updated_ms: int
     groups: list[Group]
     group_size: int | None = None
-    completed: int = 0
+    completed: int = 0  # the number of finished groups
     is_in_flight: bool = False
-    refusals: int = 0
+    refusals: int = 0  # the number of requests that the cluster has refused
     is_undone: bool = False
 
     @property

@@ -17,7 +17,11 @@ OTHER_AUTHORS_MAX: Final = 1_000
 
 
 def sum_results(results: Sequence[SpacesRolledBack]) -> SpacesRolledBack:
-    """Combines several results. Fields that cannot be added up, such as `undo`, come from the first one."""
+    """Combines several results. Fields that cannot be added up, such as `undo`, come from the first one.
+
+    The field names are released, and `SpacesRolledBack` documents them. For example, `without` lists the skipped
+    spaces, `seen` counts the examined ones, and `made` counts those that were deleted because they were too new.
+    """
 
     def values(field: str) -> list[Any]:
         return [value for result in results if (value := getattr(result, field)) is not UNSET]

@@ -1,4 +1,9 @@
-"""Changes a route outside of a release, and rolls a release back, together with the spaces that move with it."""
+"""Changes a route outside of a release, and rolls a release back, together with the spaces that move with it.
+
+A *route* assigns each user of a service to a *version*, which here is a build of that service, not an LVC. A *release*
+shifts the users to a new version gradually (`releases.py`). A space *moves* when the route assigns it to another
+version. `steps` are key-value operations, and a `Window` tracks one open update.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Changes routes (`Routes`), and caches one so that versions can be chosen even while the cluster is down (`Route`)."""
+"""Changes routes (`Routes`), and caches one so that versions can be chosen even while the cluster is down (`Route`).
+
+A *route* assigns each user of a service to a *version*, which here is a build of that service, not an LVC. It is stored
+in keys (`key_layout.py`): `Found` is a listing of them, and `steps` are key-value operations.
+"""
 
 from __future__ import annotations
 
@@ -264,7 +268,7 @@ class Route:
 
     def _install_rules(self, state: RouteState, version: str, rules: Rules) -> None:
         self.version = version
-        self.spaces = state.spaces
+        self.spaces = state.spaces  # the name prefix of the spaces that follow the route
         self.index = state.index
         self._router = Router(rules, state.spaces or "")
 
@@ -302,7 +306,7 @@ class Route:
     async def _was_rolled_back(self, space: Space) -> bool:
         """Returns whether a bulk rollback has covered this space since the program last loaded or saved it.
 
-        If the rollback did not change the space, its version is the same, but the program's unsaved work must still be
+        If the rollback did not change the space, its LVC is the same, but the program's unsaved work must still be
         discarded.
         """
         loaded_epoch = space.state_epoch

@@ -6,6 +6,8 @@
 - `route/SERVICE/release` describes the latest release.
 
 The last two are separate keys because older clients reject rules with unknown members, but ignore unknown keys.
+
+A *route* assigns each user of a service to a *version*, which here is a build of that service, not an LVC.
 """
 
 from __future__ import annotations

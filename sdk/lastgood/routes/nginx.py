@@ -1,4 +1,7 @@
-"""Writes the rules of a route as NGINX configuration, which sends each user to the same version as `Router` does."""
+"""Writes the rules of a route as NGINX configuration, which sends each user to the same version as `Router` does.
+
+`rules.py` defines cohorts and weights. A weight is measured in *parts* of 0.01 %, and `PARTS` is 100 %.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,8 @@ def render(
     """Returns text for the `http` block. It sets `$SERVICE_version`, and `$SERVICE_url` if the rules have URLs.
 
     `user` and `attrs` name the NGINX variables with the user's id and attributes. An attribute that is not in `attrs`
-    is read from `$cookie_<attribute>`. `spaces`: see `Router`. Raises ValueError for an invalid variable.
+    is read from `$cookie_<attribute>`. `spaces` is the name prefix of the users' spaces, as in `Router`. Raises
+    ValueError for an invalid variable.
     """
     name = re.sub(r"[^A-Za-z0-9_]", "_", service)
     attrs = attrs or {}
@@ -89,5 +93,5 @@ def _quote(text: str) -> str:
     return '"' + text.replace("\\", "\\\\").replace('"', '\\"') + '"'
 
 
-def _block(head: str, rows: Iterable[tuple[str, str]]) -> str:
-    return f"{head} {{\n" + "".join(f"    {key} {value};\n" for key, value in rows) + "}\n"
+def _block(directive: str, rows: Iterable[tuple[str, str]]) -> str:
+    return f"{directive} {{\n" + "".join(f"    {key} {value};\n" for key, value in rows) + "}\n"

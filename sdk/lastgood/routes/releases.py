@@ -6,6 +6,10 @@ epoch. Two versions can therefore never write to the same space at the same time
 
 The progress of a release is stored in a key of the route, and each step is conditional on that key. No further step can
 therefore happen after `pause` has returned.
+
+A *version* here is a build of the service, not an LVC. *Testers* are the cohorts (`rules.py`) that had the version
+before its release. A `Window` tracks the update, and its `known` is the update's last known state. `release` becomes a
+method of `Store`, which is why its first parameter is `self`.
 """
 
 from __future__ import annotations

@@ -63,7 +63,7 @@ class ItemMatch(NamedTuple):
 def match(new: Sequence[Any], old: Sequence[Any], ignored_field: str = "") -> ItemMatch | None:
     """Finds the items of a list in an older version of it. Returns None if no field identifies any of them.
 
-    An empty slot, or an item whose ID is missing or duplicated, does not affect the others. Such an item is matched by
+    A null item, or an item whose ID is missing or duplicated, does not affect the others. Such an item is matched by
     another field or by being unchanged, but never by its position. `ignored_field` is the field that the caller is
     examining, whose values may be wrong.
     """

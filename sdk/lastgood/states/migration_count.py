@@ -1,4 +1,4 @@
-"""The field in which a state counts its migration steps. Hosts, repairs and partial rollbacks read it."""
+"""The field in which a state counts its migration steps. Hot updates, repairs and partial rollbacks read it."""
 
 from __future__ import annotations
 
@@ -19,6 +19,8 @@ CROSSING_ADVICE: Final = (
 
 
 class _CountOnly(msgspec.Struct):
+    """A decoding target that skips all other fields."""
+
     migrations_applied: Any = None
 
 
@@ -28,7 +30,7 @@ def count_of(state: Any) -> Any:
 
 
 def count_in(memento: object) -> Any:
-    """Like `count_of` for a packed state. The other fields are not decoded if that can be avoided."""
+    """Like `count_of` for an encoded state. The other fields are not decoded if that can be avoided."""
     if not isinstance(memento, Memento) or memento.kind not in GENERIC_DECODERS:
         return None
     if FIELD.encode() not in bytes(memento.payload):

@@ -1,3 +1,1 @@
-"""Subscriptions to events, rollbacks and new versions, and tracking of the clients that a service must
-resynchronize.
-"""
+"""Subscriptions to events, rollbacks and new versions, and tracking of the clients that must be resynchronized."""

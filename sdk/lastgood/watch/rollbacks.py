@@ -52,9 +52,7 @@ async def follow_rollbacks(space: Handle, last_epoch: int) -> AsyncIterator[Roll
 
 
 async def _info_if_epoch_advanced(space: Handle, last_epoch: int) -> SpaceInfo | None:
-    """Returns the space's metadata if its epoch is above `last_epoch`. Returns None otherwise, or if the
-    query fails.
-    """
+    """Returns the space's metadata if its epoch is above `last_epoch`, and None if it is not or the query fails."""
     try:
         info = await space.info(stale=True)
     except LastgoodError:

@@ -44,7 +44,7 @@ async def watched(
 
 
 async def watch(store: _Watcher, space: str | None, prefix: str | None) -> AsyncGenerator[SpaceVersion, None]:
-    """Yields the current versions and then each new one. In a fleet, the fleet watches a prefix. See `Store.watch`."""
+    """Yields the current versions and then each new one. A prefix covers all clusters of a fleet. See `Store.watch`."""
     reported_versions: dict[str, SpaceVersion] = {}
     index: int | None = None
     while True:
