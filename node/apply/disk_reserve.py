@@ -3,6 +3,9 @@
 A full disk thus leads to refusals and never to a crash. All estimates are upper bounds. Entries that free disk space
 (deletes, unpins, rollbacks and ticks) are accepted even if only the ballast is left, so that a full cluster can be
 emptied. The ballast is a file that reserves disk space for emergencies.
+
+A *slot* is the location of one page in a heap. *Staged parts* are the writes of a large transaction that earlier
+entries have carried.
 """
 
 from __future__ import annotations
@@ -29,7 +32,7 @@ from lastgood_server.node.state.registry import Registry
 from lastgood_server.wal.disk import Disk
 
 PAGE_SIZE_DEFAULT: Final = 4096
-UNDO_HEAD_BYTES: Final = 512  # The overhead of an undo record with one page and one range.
+UNDO_RECORD_OVERHEAD_BYTES: Final = 512  # The overhead of an undo record with one page and one range.
 UNDO_RANGE_BYTES: Final = 96  # The overhead of each further range and its pages.
 SMALL_COMMAND_BYTES: Final = 16 << 10  # The journal always has capacity for a command of this size.
 STAGED_BYTES: Final = 256 << 20  # With this much headroom, a commit of staged parts needs no estimate.
@@ -40,12 +43,12 @@ def slots_at_most(operations: list[LogOperation], raw_bytes: int) -> float:
 
     The bound is infinite unless all operations are plain transactions without staged parts.
     """
-    slots = raw_bytes // PAGE_SIZE_DEFAULT
+    slot_count = raw_bytes // PAGE_SIZE_DEFAULT
     for operation in operations:
         if type(operation) is not Tx or operation.stage_parts:
             return inf
-        slots += 2 * len(operation.writes) + 1
-    return slots
+        slot_count += 2 * len(operation.writes) + 1
+    return slot_count
 
 
 def slots_needed(registry: Registry, operations: list[LogOperation]) -> dict[int, int]:
@@ -57,30 +60,32 @@ def slots_needed(registry: Registry, operations: list[LogOperation]) -> dict[int
             new_space_page_sizes[operation.space] = operation.page_size or PAGE_SIZE_DEFAULT
             slots_by_size.setdefault(new_space_page_sizes[operation.space], 1)
         if type(operation) is RecallSpacesOp:
-            for recalled in operation.spaces:
-                page_size = registry.spaces.page_size(recalled.uid) or PAGE_SIZE_DEFAULT
-                slots_by_size[page_size] = slots_by_size.get(page_size, 0) + _slots_of(recalled.writes, page_size) + 1
+            for older_state in operation.spaces:
+                page_size = registry.spaces.page_size(older_state.uid) or PAGE_SIZE_DEFAULT
+                slots_by_size[page_size] = (
+                    slots_by_size.get(page_size, 0) + _slots_for_writes(older_state.writes, page_size) + 1
+                )
                 if operation.stage in registry.stages.stages:
                     parts = registry.stages.stages[operation.stage].parts.values()
-                    slots_by_size[page_size] += sum(_slots_of(writes, page_size) for writes in parts)
+                    slots_by_size[page_size] += sum(_slots_for_writes(writes, page_size) for writes in parts)
         if isinstance(operation, ReplaceSpacesOp | PrepareSpacesOp):
-            for page_size, pages in operation.room.items():
-                slots_by_size[page_size] = slots_by_size.get(page_size, 0) + pages
+            for page_size, page_count in operation.room.items():  # The slots that the operation needs.
+                slots_by_size[page_size] = slots_by_size.get(page_size, 0) + page_count
         for tx in transactions_of(operation):
             # A put may recreate a deleted space that an update covers, which keeps its page size.
             uid = registry.spaces.uids.get(tx.space)
             if not uid:
                 uid, _ = registry.covered.get(tx.space, (0, 0))
             page_size = registry.spaces.page_size(uid) or new_space_page_sizes.get(tx.space, PAGE_SIZE_DEFAULT)
-            slots = _slots_of(tx.writes, page_size)
+            slot_count = _slots_for_writes(tx.writes, page_size)
             if tx.stage_parts and tx.stage in registry.stages.stages:
                 for writes in registry.stages.stages[tx.stage].parts.values():
-                    slots += _slots_of(writes, page_size)
-            slots_by_size[page_size] = slots_by_size.get(page_size, 0) + slots + (tx.size is not None)
+                    slot_count += _slots_for_writes(writes, page_size)
+            slots_by_size[page_size] = slots_by_size.get(page_size, 0) + slot_count + (tx.size is not None)
     return slots_by_size
 
 
-def _slots_of(writes: Sequence[tuple[int, bytes | memoryview]], page_size: int) -> int:
+def _slots_for_writes(writes: Sequence[tuple[int, bytes | memoryview]], page_size: int) -> int:
     """Returns an upper bound of the pages written. Each write may cover part of a page at both ends."""
     return 2 * len(writes) + sum(len(block) for _, block in writes) // page_size
 
@@ -94,8 +99,8 @@ def slots_for_rollbacks(registry: Registry, operations: list[LogOperation]) -> d
     for operation in operations:
         space = registry.by_name.get(operation.space) if type(operation) is RollbackOp else None
         if space is not None and type(operation) is RollbackOp and operation.to_lvc is not None:
-            slots = slots_to_undo(space, operation.to_lvc)
-            slots_by_size[space.page_size] = slots_by_size.get(space.page_size, 0) + slots
+            slot_count = slots_to_undo(space, operation.to_lvc)
+            slots_by_size[space.page_size] = slots_by_size.get(space.page_size, 0) + slot_count
     return slots_by_size
 
 
@@ -104,7 +109,7 @@ def undo_bytes(operations: list[LogOperation]) -> int:
     total_bytes = 0
     for operation in operations:
         for tx in transactions_of(operation):
-            total_bytes += UNDO_HEAD_BYTES + UNDO_RANGE_BYTES * len(tx.writes)
+            total_bytes += UNDO_RECORD_OVERHEAD_BYTES + UNDO_RANGE_BYTES * len(tx.writes)
             total_bytes += sum(len(block) for _, block in tx.writes)
     return total_bytes
 
@@ -115,9 +120,8 @@ class DiskCapacity(NamedTuple):
     free: int
     needed: int  # The free disk space that a small write requires.
     free_slot_bytes: int  # The size of all free heap slots.
-    safe_command_bytes: int = (
-        0  # Commands up to this size fit whatever they do, even if others write 1 GiB in the meantime.
-    )
+    # Commands up to this size fit whatever they do, even if others write 1 GiB in the meantime.
+    safe_command_bytes: int = 0
 
 
 class DiskReserve:
@@ -157,8 +161,8 @@ class DiskReserve:
                 return 0
         operations = decode_command(raw).operations
         slots_by_size = slots_needed(self.registry, operations)
-        for page_size, slots in slots_for_rollbacks(self.registry, operations).items():
-            slots_by_size[page_size] = slots_by_size.get(page_size, 0) + slots
+        for page_size, slot_count in slots_for_rollbacks(self.registry, operations).items():
+            slots_by_size[page_size] = slots_by_size.get(page_size, 0) + slot_count
         if not any(map(needs_disk_space, operations)):
             # Deletes, rollbacks and the like may use all free space and half of the ballast.
             growth_bytes = self._heap_growth_bytes(slots_by_size, 0) + max(0, len(raw) - SMALL_COMMAND_BYTES)
@@ -195,15 +199,15 @@ class DiskReserve:
         margin is for entries in flight, which were accepted against the same free slots.
         """
         growth_bytes = 0
-        for page_size, slots in slots_by_size.items():
+        for page_size, slot_count in slots_by_size.items():
             heap = self.registry.heaps.heaps.get(page_size)
             if heap is None:
-                growth_bytes += slots * page_size
+                growth_bytes += slot_count * page_size
                 continue
-            heap.collect(slots)  # Slots that a delete or a checkpoint has released count as free.
+            heap.collect(slot_count)  # Slots that a delete or a checkpoint has released count as free.
 
-            growth_bytes += max(0, slots - heap.free_slots) * page_size
-            slots_with_margin = slots + min(spare_bytes // page_size, heap.slots_max // 8)
+            growth_bytes += max(0, slot_count - heap.free_slots) * page_size
+            slots_with_margin = slot_count + min(spare_bytes // page_size, heap.slots_max // 8)
             if slots_with_margin > heap.slots_left:
                 heap.collect(slots_with_margin)
             if slots_with_margin > heap.slots_left:

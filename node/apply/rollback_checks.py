@@ -1,4 +1,8 @@
-"""Checks the conditions of a rollback or an adoption of one space, and finds its target."""
+"""Checks the conditions of a rollback or an adoption of one space, and finds its target.
+
+An *adoption* (`AdoptOp`) replaces the content of a space with a snapshot of another space. It completes either an
+import or, as a `RecallOp`, a rollback to an archived state. `snapshot.facts` is the metadata of a snapshot.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """Fires timers and expires idle sessions and idempotency keys as replicated time advances.
 
 Thousands may be due simultaneously, after a pause or because they were created together, so the work is divided into
-slices. The deadlines of updates are handled by `Updater.expire`.
+slices, between which the event loop may run other tasks. The deadlines of updates are handled by `Updater.expire`.
 """
 
 from __future__ import annotations

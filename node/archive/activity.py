@@ -1,6 +1,9 @@
 """Counts the archived changes of the last day by author and interval, so that listing the authors reads no runs.
 
 The counts are only an overview. No rollback and no read of a state depends on them.
+
+A *run* holds consecutive changes of one space (run.py). `heads` is a table with one row of numeric metadata for each
+change (node/archive/records.py).
 """
 
 from __future__ import annotations
@@ -25,9 +28,9 @@ CREATE TABLE IF NOT EXISTS activity(interval INTEGER NOT NULL, author INTEGER NO
 def count_runs(file: Database, runs: Iterable[Run]) -> None:
     """Counts runs that are new to the file, and deletes the counts that precede them by more than a day."""
     rows = [
-        (authored.last_ms // INTERVAL_MS, author, authored.changes, authored.first_ms, authored.last_ms)
+        (summary.last_ms // INTERVAL_MS, author, summary.changes, summary.first_ms, summary.last_ms)
         for run in runs
-        for author, authored in run.authors.items()
+        for author, summary in run.authors.items()
     ]
     if not rows:
         return

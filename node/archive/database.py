@@ -38,7 +38,7 @@ class Database:
         execute(f"PRAGMA journal_size_limit={WAL_BYTES}")
         (stored_version,) = execute("PRAGMA user_version").fetchone()
         if stored_version not in (0, version):
-            raise UnknownFormat(f"the file is of format {stored_version}, known is {version}")
+            raise UnknownFormat(f"unsupported file format {stored_version}, expected {version}")
         self.is_new = not stored_version
         if not stored_version:
             connection.executescript(f"BEGIN;{tables}PRAGMA user_version={version};COMMIT")

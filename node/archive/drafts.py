@@ -2,6 +2,9 @@
 
 A run stores a prefix of its last state, of SMALL_BYTES or MEDIUM_BYTES. Its earlier states that fit into the prefix are
 rebuilt by undoing changes. A thinned run has lost its individual changes, and stores only the state before them.
+
+`heads` is a table with one row of numeric metadata for each change (node/archive/records.py). retention_tiers.py
+explains the tiers.
 """
 
 from __future__ import annotations
@@ -159,11 +162,9 @@ def _slice_thinned(draft: Draft, low: int, high: int) -> Draft:
     """
     run = draft.run
     authors = {
-        author: authored
-        for author, authored in run.authors.items()
-        if low < authored.oldest and authored.newest <= high
+        author: summary for author, summary in run.authors.items() if low < summary.oldest and summary.newest <= high
     }
-    if unattributed_changes := high - low - sum(authored.changes for authored in authors.values()):
+    if unattributed_changes := high - low - sum(summary.changes for summary in authors.values()):
         author = next(iter(run.authors)) if len(run.authors) == 1 else 0
         add_authors(authors, [(author, AuthorSummary(unattributed_changes, low + 1, high, run.first_ms, run.last_ms))])
     part = msgspec.structs.replace(run, lvc=low, last_lvc=high, authors=authors, streak=0)

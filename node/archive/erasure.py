@@ -2,6 +2,8 @@
 
 `erase` is a generator with short steps, so that reads and writes can run between them on the archive's thread. store.py
 explains the chains, heads and anchors of the samples file.
+
+`exact_bytes_max` is the size up to which the changes file stores states. Only larger states need samples.
 """
 
 from __future__ import annotations
@@ -62,9 +64,9 @@ def _erase_runs(runs: Runs, block_id: int, before_ms: int) -> None:
         expired_runs.append(run)
         if run.has_individual_changes and run.last_ms >= before_ms:
             draft = Draft.read(run, block, position)
-            expired_changes = int((draft.records.heads[:, AT_MS] >= before_ms).argmax())
+            expired_count = int((draft.records.heads[:, AT_MS] >= before_ms).argmax())
             with suppress(BrokenDelta):
-                retained_parts.append(slice_draft(draft, lvc + expired_changes, run.last_lvc))
+                retained_parts.append(slice_draft(draft, lvc + expired_count, run.last_lvc))
     runs.remove(expired_runs)
     runs.write(retained_parts, spared=False)
     runs.commit()

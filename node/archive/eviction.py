@@ -1,5 +1,7 @@
 """Decides which history the archive thins next, in both of its files.
 
+A *tier* holds history at one resolution, and *thinning* moves history to the next coarser tier (retention_tiers.py).
+
 Expired history is thinned first. Extra detail (changes and samples that are older than a day) is evicted before the
 archive counts as full, so it never displaces other history.
 
@@ -28,9 +30,9 @@ from lastgood_server.node.archive.retention_tiers import (
     TierUsage,
 )
 
-LARGE_SHARE: Final = 16  # a space has a large share if one of its tiers exceeds 1/16 of the capacity
-QUIET_SHARE: Final = 2  # a space is quiet if it occupies at most 1/2 of the average
-STEP_SHARE: Final = 32  # a step is 1/32 of the capacity
+LARGE_SHARE_DIVISOR: Final = 16  # a space has a large share if one of its tiers exceeds 1/16 of the capacity
+QUIET_DIVISOR: Final = 2  # a space is quiet if it occupies at most 1/2 of the average
+EVICTION_STEP_DIVISOR: Final = 32  # a step is 1/32 of the capacity
 STEP_BYTES_MAX: Final = 8 << 20
 
 
@@ -44,13 +46,15 @@ def _eviction_rules(
 ) -> Iterator[ThinningRule]:
     """Yields the rules for thinning a tier, in order of preference. `usages` has one entry for each file."""
     largest = max(usages, key=lambda usage: usage.largest_bytes)
-    if largest.largest_bytes * LARGE_SHARE > capacity_bytes:
+    if largest.largest_bytes * LARGE_SHARE_DIVISOR > capacity_bytes:
         yield ThinningRule(tier, uid=largest.largest_uid)
     nbytes = sum(usage.nbytes for usage in usages)
-    spaces = min(space_count, max(usage.spaces for usage in usages))
+    tier_space_count = min(space_count, max(usage.spaces for usage in usages))
     if 2 * sum(usage.spared_bytes for usage in usages) > nbytes:
         yield ThinningRule(tier, spared=True)
-    yield ThinningRule(tier, quiet_bytes=0 if tier == IMAGES_TIER else nbytes // (QUIET_SHARE * max(1, spaces)))
+    yield ThinningRule(
+        tier, quiet_bytes=0 if tier == IMAGES_TIER else nbytes // (QUIET_DIVISOR * max(1, tier_space_count))
+    )
     yield ThinningRule(tier, spared=True)
 
 
@@ -89,7 +93,7 @@ class EvictionPlanner:
         """
         if (choice := self._next_expired_batch(files, now_ms, changes_ms)) is not None:
             return choice
-        step_bytes = min(capacity_bytes // STEP_SHARE, STEP_BYTES_MAX)
+        step_bytes = min(capacity_bytes // EVICTION_STEP_DIVISOR, STEP_BYTES_MAX)
         used_bytes = total_used_bytes(files)
         if used_bytes > min(extra_limit_bytes, capacity_bytes - step_bytes) and now_ms > TIER_RETENTION_MS[0]:
             choice = _oldest_batch(files, _extra_detail_rules(now_ms, changes_ms))

@@ -2,7 +2,7 @@
 
 | error | consequence |
 | --- | --- |
-| a damaged block | only that block is deleted, and its runs become gaps |
+| a corrupt block | only that block is deleted, and its runs become gaps |
 | a corrupt file | the file is moved to DAMAGED_DIRECTORY, and an empty one takes its place |
 | any other, such as a lock or a full disk | the transaction is rolled back, and the file is opened again |
 """
@@ -23,9 +23,9 @@ from lastgood_server.node.archive.deltas import BrokenDelta
 from lastgood_server.wal.disk import Disk
 
 DAMAGED_DIRECTORY: Final = "archive-damaged"
-SET_ASIDE_MAX: Final = 2  # copies of each file; the oldest is deleted first
+SET_ASIDE_MAX: Final = 2  # corrupt copies that are retained of each file; the oldest is deleted first
 SUFFIXES: Final = ("-journal", "-wal", "")
-# SQLITE_ERROR reports a missing table or column, and thus a damaged schema.
+# SQLITE_ERROR reports a missing table or column, and thus a corrupt schema.
 CORRUPT_CODES: Final = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR)
 UNDECODABLE: Final = (zstandard.ZstdError, struct.error, UnicodeDecodeError, UnknownFormat)
 ERRORS: Final = (sqlite3.Error, OSError, *UNDECODABLE)

@@ -1,6 +1,9 @@
 """Scans the whole archive for unlisted gaps and for corruption.
 
 Each scan is a generator with short steps, so that reads and writes can run between them on the archive's thread.
+
+A *run* holds consecutive changes of one space, and a *block* holds many runs, compressed together. A *gap* is a range
+of versions that this node lacks (gaps.py).
 """
 
 from __future__ import annotations
@@ -12,7 +15,7 @@ from typing import Final
 from lastgood_server.node.archive.database import Database
 from lastgood_server.node.archive.file import ArchiveFile, D
 from lastgood_server.node.archive.gaps import Gap, GapKind
-from lastgood_server.node.archive.run import facts_of
+from lastgood_server.node.archive.run import unpack_run_numbers
 from lastgood_server.node.archive.runs import Runs
 from lastgood_server.node.archive.sampling import Samples
 from lastgood_server.node.archive.worker import Archive, Loss
@@ -36,13 +39,13 @@ def fetch_rows(database: Database, query: str, values: tuple[int, ...] = ()) -> 
 
 def list_old_gaps(archive: Archive) -> Iterator[None]:
     """Finds and lists the gaps that arose under release 0.6.0, which did not list them."""
-    opened = archive.changes.opened
+    initial_database = archive.changes.opened
     for uid in scan_keys(archive.changes, "space", "uid"):
         gaps: list[Gap] = archive.changes.do(partial(_fetchable_gaps, uid=uid), [])
         archive.changes.do(partial(Runs.remove_gap_limits, ends_ms={gap.until_ms for gap in gaps}), None)
         archive.list_gaps(gaps)
         yield None
-    if archive.changes.opened is opened:  # otherwise an error has rolled some of them back
+    if archive.changes.opened is initial_database:  # otherwise an error has rolled some of them back
         archive.changes.do(lambda runs: runs.gaps.mark_complete(), None)
         archive.changes.do(Database.commit, None)
 
@@ -98,7 +101,7 @@ def _check_block(archive: Archive, block_id: int, runs: Runs) -> None:
 def _check_rows(archive: Archive, uid: int, runs: Runs) -> None:
     """Deletes the rows of a space's runs that have a wrong checksum, and lists the resulting gaps."""
     rows = runs.execute("SELECT * FROM run WHERE uid = ?", (uid,))
-    corrupt_keys = [row[:2] for row in rows if not facts_of(row)]  # (uid, lvc)
+    corrupt_keys = [row[:2] for row in rows if not unpack_run_numbers(row)]  # (uid, lvc)
     if corrupt_keys:
         runs.execute_with_rows("DELETE FROM run WHERE (uid, lvc) IN (SELECT * FROM (VALUES {}))", corrupt_keys)
         runs.gaps.add(_fetchable_gaps(runs, uid))

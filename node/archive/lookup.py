@@ -153,8 +153,8 @@ def find_route(store: SampleStore, uid: int, start_lvc: int | None, lvc: int) ->
     # Complete states without a checksum are ignored, because release 0.4.0 omitted pages from some of them.
     nearest_complete = "level = ? AND newer_lvc >= ? AND checksums NOT NULL ORDER BY newer_lvc"
     query = f"SELECT newer_lvc, level FROM step WHERE uid = ? AND {nearest_complete} LIMIT 1"
-    complete_states = [row for tier in TIERS for row in store.execute(query, (uid, COMPLETE_TIER_BASE + tier, lvc))]
-    complete_lvc, tier = min(complete_states, default=(None, 0))
+    complete_state_rows = [row for tier in TIERS for row in store.execute(query, (uid, COMPLETE_TIER_BASE + tier, lvc))]
+    complete_lvc, tier = min(complete_state_rows, default=(None, 0))
     head = None if start_lvc is not None else store.head(uid, "lvc >= ? AND anchor NOT NULL ORDER BY lvc", lvc)
     newest_lvc = start_lvc if head is None else head.lvc
     if newest_lvc is None or newest_lvc < lvc:
@@ -196,8 +196,9 @@ def _finest_delta(store: SampleStore, uid: int, newer_lvc: int, row_cache: dict[
 
 
 def finest_deltas_from(store: SampleStore, uid: int, lvc: int) -> Iterator[tuple[int, Delta]]:
-    """Yields (tier, delta) for the shortest consecutive deltas back from `lvc`. Stops at one that is stored
-    in pieces.
+    """Yields (tier, delta) for the shortest consecutive deltas back from `lvc`.
+
+    Stops at one that is stored in pieces.
     """
     row_cache: dict[int, Delta] = {}
     while True:

@@ -16,31 +16,32 @@ from lastgood_server.node.archive import runs, store
 from lastgood_server.node.archive.blocks import Block, DamagedBlock, Encoded
 from lastgood_server.node.archive.deltas import BrokenDelta, decode
 from lastgood_server.node.archive.file import CORRUPT_CODES, UNDECODABLE
-from lastgood_server.node.archive.run import facts_of
+from lastgood_server.node.archive.run import unpack_run_numbers
 from lastgood_server.node.archive.worker import CHANGES_FILE, SAMPLES_FILE
 from lastgood_server.wal.checks import Corrupt
 
-DAMAGES_MAX: Final = 100  # reported for each file
+REPORTED_FAULTS_MAX: Final = 100  # reported for each file
 
 
 def verify_archive(directory: Path) -> tuple[int, list[Corrupt]]:
-    """Returns the total size of the archive's files, and any corruption in them. Raises OSError if one is
-    unreadable.
+    """Returns the total size of the archive's files, and any corruption in them.
+
+    Raises OSError if one is unreadable.
     """
     nbytes = 0
-    damages: list[Corrupt] = []
+    corruptions: list[Corrupt] = []
     for path in filter(Path.exists, (directory / CHANGES_FILE, directory / SAMPLES_FILE)):
         nbytes += path.stat().st_size
         try:
             with _read_only(path) as connection:
-                faults = [*islice(_check_file(path.name, connection), DAMAGES_MAX)]
+                faults = [*islice(_check_file(path.name, connection), REPORTED_FAULTS_MAX)]
         except (sqlite3.Error, UnicodeDecodeError) as error:
             primary_code = getattr(error, "sqlite_errorcode", sqlite3.SQLITE_CORRUPT) & 0xFF
             if primary_code not in CORRUPT_CODES:
                 raise OSError(f"{path.name}: {error}") from error
             faults = [f"a corrupt file: {error}"]
-        damages += [Corrupt(str(path), 0, "an intact archive", fault) for fault in faults]
-    return nbytes, damages
+        corruptions += [Corrupt(str(path), 0, "an intact archive", fault) for fault in faults]
+    return nbytes, corruptions
 
 
 @contextmanager
@@ -50,28 +51,28 @@ def _read_only(path: Path) -> Iterator[sqlite3.Connection]:
     After a crash, the newest commits are in the write-ahead log. SQLite needs a temporary index file to read that.
     """
     path = path.resolve()
-    index = Path(f"{path}-shm")
+    index_path = Path(f"{path}-shm")
     has_log = Path(f"{path}-wal").exists() and path.stat().st_size > 0
-    had_index = index.exists()
+    had_index = index_path.exists()
     try:
         with closing(sqlite3.connect(f"{path.as_uri()}?mode=ro&immutable={int(not has_log)}", uri=True)) as connection:
             yield connection
     finally:
         if has_log and not had_index:
-            index.unlink(missing_ok=True)
+            index_path.unlink(missing_ok=True)
 
 
 def _check_file(name: str, connection: sqlite3.Connection) -> Iterator[str]:
     """Yields a description of each fault in a file."""
-    known_version = runs.FORMAT if name == CHANGES_FILE else store.FORMAT
+    supported_version = runs.FORMAT if name == CHANGES_FILE else store.FORMAT
     check = _check_changes if name == CHANGES_FILE else _check_samples
     faults = connection.execute("PRAGMA integrity_check").fetchall()
     yield from (f"a corrupt file: {fault}" for (fault,) in faults if fault != "ok")
     (version,) = connection.execute("PRAGMA user_version").fetchone()
-    if version == known_version:
+    if version == supported_version:
         yield from check(connection)
     elif version or connection.execute("SELECT 1 FROM sqlite_master").fetchone():
-        yield f"format {version} instead of {known_version}"
+        yield f"format {version} instead of {supported_version}"
 
 
 def _check_changes(connection: sqlite3.Connection) -> Iterator[str]:
@@ -82,7 +83,7 @@ def _check_changes(connection: sqlite3.Connection) -> Iterator[str]:
         except (DamagedBlock, *UNDECODABLE) as error:
             yield f"corrupt block {block_id}: {error}"
     for row in connection.execute("SELECT * FROM run"):
-        if not facts_of(row):
+        if not unpack_run_numbers(row):
             yield f"a wrong checksum in a row of the space with uid {row[0]}"
     for (block_id,) in connection.execute("SELECT block FROM run WHERE block > 0 EXCEPT SELECT id FROM block"):
         yield f"a reference to the missing block {block_id}"

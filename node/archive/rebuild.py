@@ -1,4 +1,7 @@
-"""Rebuilds an older state from the archive, in steps that each fit into memory."""
+"""Rebuilds an older state from the archive, in steps that each fit into memory.
+
+store.py explains samples, deltas, and the head and anchor of a chain.
+"""
 
 from __future__ import annotations
 
@@ -21,9 +24,7 @@ class Rebuild:
     """
 
     def __init__(self, base: StateRef, lvc: int, *, from_anchor: bool) -> None:
-        """With `from_anchor`, the rebuild starts from a completely stored state, and only shares equal pages with
-        `base`.
-        """
+        """With `from_anchor`, it starts from a completely stored state, and uses `base` only to share equal pages."""
         self.base = base
         self.checksum: int | None = None  # set by the last step; 0 if an older release recorded the state
         self._lvc = lvc
@@ -35,7 +36,7 @@ class Rebuild:
         self._steps = self._steps or (store, self._generate_steps(store))
         original_store, steps = self._steps
         if original_store is not store:  # the file was reopened after an error
-            raise LookupError("the archive has begun anew")
+            raise LookupError("the samples file was reopened during the rebuild")
         return next(steps)
 
     def _base_with(self, pages: dict[int, bytes]) -> OlderState:
@@ -44,24 +45,28 @@ class Rebuild:
     def _generate_steps(self, store: SampleStore) -> Iterator[OlderState]:
         uid = self.base.uid
         page_size = self.base.heap.page_size
-        complete_state, deltas, head = find_route(store, uid, None if self._from_anchor else self.base.lvc, self._lvc)
+        complete_state, deltas, chain_head = find_route(
+            store, uid, None if self._from_anchor else self.base.lvc, self._lvc
+        )
         if complete_state is not None:
             yield from self._replace_base(store, complete_state)
-        # With a `head`, some deltas are applied from older to newer. The page checksums describe only older pages, so
-        # the result can then be verified only by the checksum of the entire state.
+        # With a `chain_head`, some deltas are applied from older to newer. The page checksums describe only older
+        # pages, so the result can then be verified only by the checksum of the entire state.
         merger = DeltaMerger(page_size)
         last_delta = complete_state
         for last_delta in deltas:
             for piece in store.pieces(uid, last_delta):
                 if merger.is_full:
-                    yield self._base_with(merger.pages(self.base.page, verify=head is None))
+                    yield self._base_with(merger.pages(self.base.page, verify=chain_head is None))
                     merger = DeltaMerger(page_size)
                 merger.add(piece)
-        state = self._base_with(merger.pages(self.base.page, verify=head is None))
-        metadata: Delta | ChainHead | None = head if head is not None and head.lvc == self._lvc else last_delta
+        state = self._base_with(merger.pages(self.base.page, verify=chain_head is None))
+        metadata: Delta | ChainHead | None = (
+            chain_head if chain_head is not None and chain_head.lvc == self._lvc else last_delta
+        )
         self.checksum = 0 if metadata is None else metadata.checksum
-        if head is not None and not self.checksum:
-            raise BrokenDelta(f"the state of LVC {self._lvc} can't be checked")
+        if chain_head is not None and not self.checksum:
+            raise BrokenDelta(f"the state of LVC {self._lvc} has no checksum and cannot be verified")
         yield state if metadata is None else state._replace(epoch=metadata.epoch, size=metadata.size)
 
     def _replace_base(self, store: SampleStore, complete_state: Delta) -> Iterator[OlderState]:

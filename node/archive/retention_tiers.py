@@ -83,7 +83,7 @@ class ThinnableFile(Protocol):
     def oldest_batch(self, rule: ThinningRule) -> ThinningBatch | None:
         """Returns the next batch, or None if no rows match the rule."""
 
-    def thin(self, batch: ThinningBatch, fates: Mapping[int, SpaceLifecycle], now_ms: int) -> int:
+    def thin(self, batch: ThinningBatch, lifecycles: Mapping[int, SpaceLifecycle], now_ms: int) -> int:
         """Thins a batch, so that `oldest_batch` does not return it again.
 
         Returns the time up to which an existing space has lost states, or 0 if none has.

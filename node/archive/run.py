@@ -1,4 +1,8 @@
-"""A run: consecutive changes of one space, and its row in the changes file (docs/internals/format.md, "archive")."""
+"""A run: consecutive changes of one space, and its row in the changes file (docs/internals/format.md, "archive").
+
+The table's column `facts` packs the numbers that queries do not filter by. A *thinned* run has lost its individual
+changes (retention_tiers.py). A *streak* is a sequence of changes by one author.
+"""
 
 from __future__ import annotations
 
@@ -29,9 +33,9 @@ ALL_IMAGES: Final = 8  # each of its states can be read in one of these two ways
 LVC_COLUMN: Final = 1
 FIRST_MS_COLUMN: Final = 2
 BLOCK_COLUMN: Final = 6
-FACTS_COLUMN: Final = 8
+NUMBERS_COLUMN: Final = 8
 CRC_COLUMN: Final = 9
-FACTS_PER_AUTHOR: Final = 6
+NUMBERS_PER_AUTHOR: Final = 6
 
 _pack: Final = msgspec.msgpack.Encoder().encode
 _unpack: Final = msgspec.msgpack.Decoder(list[int]).decode
@@ -90,7 +94,7 @@ class Run(msgspec.Struct, gc=False):
             return NewestVersion(
                 self.last_lvc, self.last_ms, next(iter(self.authors)), self.streak + self.last_lvc - self.lvc
             )
-        last_changes = sorted((authored.newest, author) for author, authored in self.authors.items())
+        last_changes = sorted((summary.newest, author) for author, summary in self.authors.items())
         lvc_before_streak, _ = last_changes[-2]
         _, last_author = last_changes[-1]
         return NewestVersion(self.last_lvc, self.last_ms, last_author, self.last_lvc - lvc_before_streak)
@@ -101,8 +105,9 @@ class Run(msgspec.Struct, gc=False):
         return self.tier <= 0
 
     def row(self) -> tuple[Any, ...]:
-        """Encodes the run as a table row. Versions and times in `facts` are relative, so that they pack into
-        few bytes.
+        """Encodes the run as a table row.
+
+        Versions and times in `facts` are relative, so that they pack into few bytes.
         """
         lvc = self.lvc
         first_ms = self.first_ms
@@ -113,41 +118,43 @@ class Run(msgspec.Struct, gc=False):
             self.last_index - self.first_index,
         ]
         numbers.append(self.streak)
-        for author, authored in self.authors.items():
+        for author, summary in self.authors.items():
             numbers += (
                 author,
-                authored.changes,
-                authored.oldest - lvc,
-                authored.newest - lvc,
-                authored.first_ms - first_ms,
-                authored.last_ms - first_ms,
+                summary.changes,
+                summary.oldest - lvc,
+                summary.newest - lvc,
+                summary.first_ms - first_ms,
+                summary.last_ms - first_ms,
             )
         columns = (self.uid, lvc, first_ms, self.first_index, self.tier, self.flags)
-        facts = _pack(numbers)
-        return *columns, self.block_id, self.nbytes, facts, crc32(facts, crc_of(columns))
+        packed_numbers = _pack(numbers)
+        return *columns, self.block_id, self.nbytes, packed_numbers, crc32(packed_numbers, crc_of(columns))
 
     @classmethod
     def read(cls, row: Sequence[Any]) -> Run | None:
         """Decodes a table row. Returns None if it is corrupt."""
-        if not (facts := facts_of(row)):
+        if not (numbers := unpack_run_numbers(row)):
             return None
         uid, lvc, first_ms, first_index, tier, flags, block_id, nbytes, _, _ = row
-        changes, idle_ms, duration_ms, index_span, streak, *author_facts = facts
+        change_count, idle_ms, duration_ms, index_span, streak, *author_numbers = numbers
         authors = {}
-        for start in range(0, len(author_facts), FACTS_PER_AUTHOR):
-            author, count, oldest, newest, oldest_ms, newest_ms = author_facts[start : start + FACTS_PER_AUTHOR]
+        for start in range(0, len(author_numbers), NUMBERS_PER_AUTHOR):
+            author, count, oldest, newest, oldest_ms, newest_ms = author_numbers[start : start + NUMBERS_PER_AUTHOR]
             authors[author] = AuthorSummary(
                 count, lvc + oldest, lvc + newest, first_ms + oldest_ms, first_ms + newest_ms
             )
         times_and_indexes = first_ms - idle_ms, first_ms, first_index, first_ms + duration_ms, first_index + index_span
-        return cls(uid, lvc, lvc + changes, *times_and_indexes, authors, tier, flags, block_id, nbytes, streak)
+        return cls(uid, lvc, lvc + change_count, *times_and_indexes, authors, tier, flags, block_id, nbytes, streak)
 
 
-def facts_of(row: Sequence[Any]) -> list[int]:
+def unpack_run_numbers(row: Sequence[Any]) -> list[int]:
     """Unpacks the column `facts`. Returns an empty list if the row is corrupt, which SQLite does not detect."""
-    facts = row[FACTS_COLUMN]
-    is_intact = type(facts) is bytes and row[CRC_COLUMN] == crc32(facts, crc32(_pack(row[:BLOCK_COLUMN])))
-    return _unpack(facts) if is_intact else []
+    packed_numbers = row[NUMBERS_COLUMN]
+    is_intact = type(packed_numbers) is bytes and row[CRC_COLUMN] == crc32(
+        packed_numbers, crc32(_pack(row[:BLOCK_COLUMN]))
+    )
+    return _unpack(packed_numbers) if is_intact else []
 
 
 def crc_of(numbers: Sequence[Any]) -> int:

@@ -3,6 +3,8 @@
 The sender calls `parcel_for`, and the receiver calls `store`. Uids, versions, times and author numbers are replicated,
 and no run depends on another. The archives of two nodes differ only in where their runs end, so the receiver slices
 each run to fit its *holes*, the ranges of versions that none of its own runs covers.
+
+node/archive/__init__.py defines the terms of the archive, such as run, tier, thinning, sample and anchor.
 """
 
 from __future__ import annotations
@@ -32,8 +34,7 @@ RunRow: TypeAlias = tuple[int, int, int, int, int, int, int, int, bytes, int]
 
 
 class Parcel(NamedTuple):
-    """The history that one response carries: blocks and the rows of their runs, with the checksums that they have on
-    disk.
+    """The history in one response: blocks and the rows of their runs, with their stored checksums.
 
     `version_times` holds (uid, version, time) for the gaps of which the sender has no run, but knows when they ended.
     """
@@ -43,8 +44,9 @@ class Parcel(NamedTuple):
 
 
 class HistoryRejected(Exception):
-    """Raised if a peer's history is corrupt or contradicts this node's. `uid` identifies the space, or is 0
-    if unknown.
+    """Raised if a peer's history is corrupt or contradicts this node's.
+
+    `uid` identifies the space, or is 0 if unknown.
     """
 
     def __init__(self, reason: str, uid: int = 0) -> None:

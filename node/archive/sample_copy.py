@@ -96,17 +96,20 @@ def is_bridged(samples: Samples, hole: Gap) -> bool:
     return lookup.delta_from(samples, hole.uid, hole.high) is not None
 
 
-def split_chain_at_hole(samples: Samples, hole: Gap, upper: StateRef) -> bool:
-    """Splits a chain at the delta that leads across a hole. The older part keeps the anchor, and `upper`, the state
-    after the hole, becomes the anchor of the newer part. Returns False if that is not possible."""
+def split_chain_at_hole(samples: Samples, hole: Gap, newer: StateRef) -> bool:
+    """Splits a chain at the delta that leads across a hole.
+
+    The older part keeps the anchor, and `newer`, the state after the hole, becomes the anchor of the newer part.
+    Returns False if that is not possible.
+    """
     uid = hole.uid
     bridge = lookup.delta_from(samples, uid, hole.high)
     head = samples.head(uid, "lvc >= ? ORDER BY lvc", hole.high)
     if bridge is None or head is None or head.anchor is None or head.anchor > bridge.lvc:
         return False
-    if not lookup.has_finer_path(samples, uid, bridge.lvc) or not samples.try_anchor(upper):
+    if not lookup.has_finer_path(samples, uid, bridge.lvc) or not samples.try_anchor(newer):
         return False
-    samples.execute("UPDATE head SET anchor = ? WHERE uid = ? AND lvc = ?", (upper.lvc, uid, head.lvc))
+    samples.execute("UPDATE head SET anchor = ? WHERE uid = ? AND lvc = ?", (newer.lvc, uid, head.lvc))
     older_head = bridge.lvc, bridge.epoch, bridge.size, bridge.checksum, bridge.made_ms, bridge.until_ms, head.anchor
     samples.execute("INSERT INTO head VALUES(?, ?, ?, ?, ?, ?, ?, ?)", (uid, *older_head))
     samples.clear(uid, bridge.lvc, hole.high)
@@ -114,14 +117,14 @@ def split_chain_at_hole(samples: Samples, hole: Gap, upper: StateRef) -> bool:
     return True
 
 
-def add_bridge(samples: Samples, upper: StateRef, older: StateRef, offer: SampleOffer) -> bool:
-    """Extends the chain that begins with `upper` by the peer's state `older`. Returns False if it does not fit."""
-    samples.clear(upper.uid, older.lvc, upper.lvc)
+def add_bridge(samples: Samples, newer: StateRef, older: StateRef, offer: SampleOffer) -> bool:
+    """Extends the chain that begins with `newer` by the peer's state `older`. Returns False if it does not fit."""
+    samples.clear(newer.uid, older.lvc, newer.lvc)
     try:
-        delta, is_large = samples.compute_delta(upper, older, offer.newest_sample.until_ms)
+        delta, is_large = samples.compute_delta(newer, older, offer.newest_sample.until_ms)
     except (CorruptSlot, TooLarge):
         return False
-    _insert_rows(samples, upper.uid, LARGE_TIER if is_large else offer.tier, [[delta]])
+    _insert_rows(samples, newer.uid, LARGE_TIER if is_large else offer.tier, [[delta]])
     return True
 
 

@@ -23,7 +23,7 @@ def undo_in_prefix(state: memoryview, ranges: bytes, images: bytes) -> None:
         image_start = image_stop - image_bytes
         bytes_in_prefix = len(target)
         if bytes_in_prefix == length and check != UNCHECKED and crc32(target) & CHECK_MASK != check:
-            raise BrokenDelta(f"the {length} bytes at {offset} are not those that were written")
+            raise BrokenDelta(f"the {length} bytes at offset {offset} do not match their checksum")
         image = images[image_start:image_stop]
         target[:] = image if image_bytes == bytes_in_prefix else image[:bytes_in_prefix].ljust(bytes_in_prefix, b"\0")
         image_stop = image_start
@@ -55,6 +55,6 @@ class UndoBuffer:
                 restored_bytes += len(target)
                 touched_pages.add(page)
             if check not in (UNCHECKED, crc & CHECK_MASK):
-                raise BrokenDelta(f"the {length} bytes at {offset} are not those that were written")
+                raise BrokenDelta(f"the {length} bytes at offset {offset} do not match their checksum")
             image_stop -= image_bytes
         return touched_pages

@@ -5,6 +5,8 @@ samples file (node/archive/store.py) has larger states, about one per second.
 
 Either file may be closed at any time, because of an error or because the budget is below LEAST_BYTES. Its operations
 then return a default value. The changes file also stores the gaps to fetch and the retention limits of both files.
+
+node/archive/__init__.py defines the terms of the archive, such as run, tier, thinning, sample and anchor.
 """
 
 from __future__ import annotations
@@ -22,7 +24,7 @@ from lastgood_server.node.archive import lookup, run_lookup
 from lastgood_server.node.archive.blocks import DamagedBlock
 from lastgood_server.node.archive.database import Database
 from lastgood_server.node.archive.deltas import BrokenDelta, DeltaMerger, SamplePair, StateRef
-from lastgood_server.node.archive.eviction import STEP_SHARE, EvictionPlanner, total_used_bytes
+from lastgood_server.node.archive.eviction import EVICTION_STEP_DIVISOR, EvictionPlanner, total_used_bytes
 from lastgood_server.node.archive.file import ArchiveFile, Connect
 from lastgood_server.node.archive.gaps import GAP_TOLERANCES_MS, Gap, GapKind
 from lastgood_server.node.archive.rebuild import Rebuild
@@ -127,14 +129,13 @@ class Archive:
 
     @property
     def is_behind(self) -> bool:
-        """Whether thinning must continue before more changes are written, to keep the files from growing
-        without limit.
-        """
+        """Whether thinning must continue before more changes are written, to limit the size of the files."""
         return self._thinning_backlog_bytes > 0 and self.nbytes > self.disk_budget.nbytes
 
     def apply_budget(self, budget: DiskBudget, now_ms: int = 0, *, secure_delete: bool = False) -> None:
-        """Opens the files if necessary, and updates their size limits. With `secure_delete`, deleted rows are
-        zeroed.
+        """Opens the files if necessary, and updates their size limits.
+
+        With `secure_delete`, deleted rows are zeroed.
         """
         self.disk_budget = budget
         if budget.nbytes < LEAST_BYTES:
@@ -327,9 +328,9 @@ class Archive:
             return "clock"  # expiry shortens the reported retention only if the clock is set back afterwards
         return "disk_full" if self.disk_budget.is_reduced else "archive_full"
 
-    def thin(self, batch: ThinningBatch, fates: Mapping[int, SpaceLifecycle], now_ms: int) -> None:
+    def thin(self, batch: ThinningBatch, lifecycles: Mapping[int, SpaceLifecycle], now_ms: int) -> None:
         """Thins the batch that `next_batch` has returned last."""
-        lost_until_ms = 0 if self._batch_file is None else self._batch_file.thin(batch, fates, now_ms)
+        lost_until_ms = 0 if self._batch_file is None else self._batch_file.thin(batch, lifecycles, now_ms)
         rule = batch.rule
         if rule.expired_ms and rule.tier <= 0:
             self._extra_bytes = max(0, self._extra_bytes - batch.nbytes)
@@ -342,7 +343,7 @@ class Archive:
         self._uncommitted_bytes += batch.nbytes
         # The retention limits of samples are stored in the changes file, which must not lag behind their deletion.
         _, samples_file = self._thinnable_files
-        commit_bytes = min(COMMIT_BYTES, self.disk_budget.nbytes // STEP_SHARE)
+        commit_bytes = min(COMMIT_BYTES, self.disk_budget.nbytes // EVICTION_STEP_DIVISOR)
         if self._batch_file is samples_file or self._uncommitted_bytes >= commit_bytes:
             self._commit()
         if self.nbytes > self.disk_budget.nbytes + self.disk_budget.nbytes // UNUSED_PAGES_DIVISOR:
@@ -369,8 +370,9 @@ class Archive:
     # ------------------------------------------------------------ reading history
 
     def run_on_samples(self, uid: int, task: Callable[[Samples], T], default: Any) -> T:
-        """Flushes the pending deltas of a space, and runs a task on the samples file. Returns `default` if
-        that fails.
+        """Flushes the pending deltas of a space, and runs a task on the samples file.
+
+        Returns `default` if that fails.
         """
 
         def flush_and_run(samples: Samples) -> T:
@@ -404,7 +406,7 @@ class Archive:
         def count_in_runs(runs: Runs) -> tuple[dict[int, AuthorSummary], int]:
             """Also returns the version up to which only the samples of an older release can know the authors."""
             counts = run_lookup.authors(runs, uid, after_lvc, upto_lvc)
-            if sum(authored.changes for authored in counts.values()) == upto_lvc - after_lvc:
+            if sum(summary.changes for summary in counts.values()) == upto_lvc - after_lvc:
                 return counts, after_lvc
             oldest_run = runs.run(uid, "true ORDER BY lvc")
             return counts, upto_lvc if oldest_run is None else min(oldest_run.lvc, upto_lvc)
@@ -421,19 +423,17 @@ class Archive:
         return authors
 
     def with_origin(self, uid: int, step: ReverseDelta) -> ReverseDelta:
-        """Returns a delta with the time of its last change, and with the author of its changes if all have the same
-        one.
-        """
+        """Returns a delta with the time of its last change, and with its author if there is only one."""
         at_ms, _ = self.changes.do(lambda runs: run_lookup.origin(runs, uid, step.newer_lvc), None) or (0, 0)
-        changes = step.newer_lvc - step.lvc
+        change_count = step.newer_lvc - step.lvc
         authors = self.changes.do(lambda runs: run_lookup.authors(runs, uid, step.lvc, step.newer_lvc), {})
-        author = next((author for author, authored in authors.items() if authored.changes == changes), 0)
-        return replace(step, newer_ms=at_ms or step.newer_ms, author=author if authors or changes > 1 else step.author)
+        author = next((author for author, summary in authors.items() if summary.changes == change_count), 0)
+        return replace(
+            step, newer_ms=at_ms or step.newer_ms, author=author if authors or change_count > 1 else step.author
+        )
 
     def retained_since(self, uid: int, lvc: int) -> list[int | None]:
-        """Returns since when the history before `lvc` is retained at each resolution: change, second, minute, hour and
-        day.
-        """
+        """Returns since when the history before `lvc` is retained by change, second, minute, hour and day."""
         no_samples: list[int | None] = [None] * len(TIERS)
 
         def retention_of_samples(samples: Samples) -> tuple[list[int | None], int]:
@@ -492,8 +492,8 @@ class _GuardedFile:
     def oldest_batch(self, rule: ThinningRule) -> ThinningBatch | None:
         return self._file.do(lambda file: file.oldest_batch(rule), None)
 
-    def thin(self, batch: ThinningBatch, fates: Mapping[int, SpaceLifecycle], now_ms: int) -> int:
-        return self._file.do(lambda file: file.thin(batch, fates, now_ms), 0)
+    def thin(self, batch: ThinningBatch, lifecycles: Mapping[int, SpaceLifecycle], now_ms: int) -> int:
+        return self._file.do(lambda file: file.thin(batch, lifecycles, now_ms), 0)
 
 
 def _needs_samples(runs: Runs, span: Gap) -> bool:
@@ -504,8 +504,9 @@ def _needs_samples(runs: Runs, span: Gap) -> bool:
 
 
 def _cover_with_samples(samples: Samples, uid: int, coverage: Coverage) -> Coverage:
-    """Removes the sampled part of the hole before the first run, because releases before 0.6.0 recorded only
-    samples.
+    """Removes the sampled part of the hole before the first run.
+
+    Releases before 0.6.0 recorded only samples.
     """
     if not (coverage.is_final or samples.recorded_ms):
         return coverage

@@ -1,4 +1,8 @@
-"""Pins the states that many small spaces had after one log entry, for backups."""
+"""Pins the states that many small spaces had after one log entry, for backups.
+
+A *packed* space is held as compact bytes instead of objects, and unpacking it is slow (node/state/space_cache.py).
+`space.gone` describes the deletion of a space, and is None while the space exists.
+"""
 
 from __future__ import annotations
 
@@ -46,10 +50,17 @@ def _pin_from_snapshot(registry: Registry, uid: int, index: int, label: str) -> 
         return None
     space = resolved(registry, stored_space)
     for snapshot in space.snapshots.values():
-        facts = snapshot.facts
-        if facts.label == label and facts.index == index:
+        snapshot_info = snapshot.facts
+        if snapshot_info.label == label and snapshot_info.index == index:
             pinned = PinnedVersion(
-                space.name, uid, facts.size, facts.lvc, facts.epoch, snapshot, space.heap, snapshot.leaves
+                space.name,
+                uid,
+                snapshot_info.size,
+                snapshot_info.lvc,
+                snapshot_info.epoch,
+                snapshot,
+                space.heap,
+                snapshot.leaves,
             )
             return _with_metadata(space, pinned)
     return None

@@ -3,6 +3,9 @@
 Below feature level SAFE_BULK_PRUNING, apply drops old bulk operations in the middle of an entry when their table is
 full. It fails if it drops the target of a rollback, or a bulk snapshot that the entry has just added. The leader does
 not know the state to which an entry will be applied, so it uses upper bounds for what earlier entries may add.
+
+A bulk operation is recorded once for many spaces, and occupies one row of that table (node/tables/bulk.py). A *fence*
+is a bulk operation that only gives its spaces a new epoch.
 """
 
 from __future__ import annotations
@@ -80,7 +83,7 @@ def bulk_rows_needed(registry: Registry, operation: ops.LogOperation) -> int:
 def _target_snapshots(registry: Registry, request: ops.RollbackSpacesOp) -> list[BulkSnapshot]:
     """Returns the bulk snapshots that a rollback restores."""
     bulk = registry.bulk
-    if request.then is not None:
+    if request.then is not None:  # a rollback to a time
         snapshot = bulk.snapshot_at_index(request.then.snapshot_index)
         return [] if snapshot is None else [snapshot]
     if not request.to.startswith(UPDATE_TARGET_PREFIX):

@@ -1,4 +1,8 @@
-"""Queries of the key-value store: current values, changes, and the values that a rollback would restore."""
+"""Queries of the key-value store: current values, changes, and the values that a rollback would restore.
+
+A method whose name ends in `_slices` is a generator that yields None where other work may run, and finally its result.
+A *release* is an update that gradually routes users to a new version of a service.
+"""
 
 from __future__ import annotations
 

@@ -3,12 +3,14 @@
 A `PinnedVersion` references frozen page table leaves, so its pages stay unchanged for as long as the object exists. The
 exceptions are `peek_live` and `pin_live` without `for_long`. They avoid freezing the table, so their results are valid
 only until the caller returns to the event loop.
+
+A *packed* space is held as compact bytes instead of objects, and unpacking it is slow (node/state/space_cache.py).
 """
 
 from __future__ import annotations
 
+import struct
 from collections.abc import Sequence
-from struct import Struct as Layout
 from typing import Final, NamedTuple
 
 import msgspec
@@ -31,8 +33,10 @@ from lastgood_server.node.writes.catalogue import unknown_space
 from lastgood_server.wal.checks import invariant
 
 STATE_BYTES_MAX: Final = 256 << 10  # up to this size, a backup treats a state as small
-DIGEST_ROW: Final = Layout(">Q4096s")  # leaf number, digests of its 256 pages (docs/internals/format.md, "digest rows")
-invariant(DIGEST_ROW.size == 4104, "docs/internals/format.md, table digest rows", size=DIGEST_ROW.size)
+DIGEST_ROW: Final = struct.Struct(
+    ">Q4096s"
+)  # leaf number, digests of its 256 pages (docs/internals/format.md, "digest rows")
+invariant(DIGEST_ROW.size == 4104, "a digest row must match docs/internals/format.md", size=DIGEST_ROW.size)
 
 
 class PinnedVersion(msgspec.Struct, frozen=True):
@@ -123,11 +127,11 @@ def pin_live(registry: Registry, name: str, *, for_long: bool) -> PinnedVersion 
     Set `for_long` to read it after returning to the event loop. That freezes the table, so later writes must copy
     pages.
     """
-    facts = registry.look_up(registry.spaces.uid_of(name)) if for_long else None
-    if facts is not None and not registry.bulk.has_pending_rollback(facts):
-        epoch = registry.bulk.epoch_of(facts)
+    metadata = registry.look_up(registry.spaces.uid_of(name)) if for_long else None
+    if metadata is not None and not registry.bulk.has_pending_rollback(metadata):
+        epoch = registry.bulk.epoch_of(metadata)
         return PinnedVersion(
-            name, facts.uid, facts.size, facts.lvc, epoch, None, *registry.spaces.freeze_table(facts.uid)
+            name, metadata.uid, metadata.size, metadata.lvc, epoch, None, *registry.spaces.freeze_table(metadata.uid)
         )
     stored_space = registry.by_name.get(name)
     if stored_space is None:
@@ -145,9 +149,9 @@ def peek_live(registry: Registry, name: str) -> PinnedVersion | Refusal:
     uid = registry.spaces.uids.get(name, 0)
     bulk = registry.bulk
     if (stored_state := registry.spaces.current_table(uid)) is not None:
-        facts, heap, leaves = stored_state
-        if facts.seen == bulk.seq and uid not in bulk.replacements:
-            return PinnedVersion(name, uid, facts.size, facts.lvc, facts.epoch, None, heap, leaves)
+        counters, heap, leaves = stored_state
+        if counters.seen == bulk.seq and uid not in bulk.replacements:  # no bulk operation is pending
+            return PinnedVersion(name, uid, counters.size, counters.lvc, counters.epoch, None, heap, leaves)
     return pin_live(registry, name, for_long=True)
 
 
@@ -165,8 +169,8 @@ def pin_snapshot(registry: Registry, name: str, ref: str) -> PinnedVersion | Ref
         snapshot = named_snapshot
     else:
         return unknown_snapshot(space, ref)
-    facts = snapshot.facts
-    return PinnedVersion(name, space.uid, facts.size, facts.lvc, facts.epoch, snapshot, space.heap, snapshot.leaves)
+    info = snapshot.facts
+    return PinnedVersion(name, space.uid, info.size, info.lvc, info.epoch, snapshot, space.heap, snapshot.leaves)
 
 
 class SmallSpace(Struct, gc=False):

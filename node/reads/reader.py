@@ -1,4 +1,7 @@
-"""The base class of the objects through which the service layer queries the replicated state."""
+"""The base class of the objects through which the service layer queries the replicated state.
+
+The *registry* is the object that holds that state.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Queries of updates and of the spaces that they cover."""
+"""Queries of updates and of the spaces that they cover.
+
+A method whose name ends in `_slices` is a generator that yields None where other work may run, and finally its result.
+A bulk operation is recorded once for many spaces, and applied to each of them later. node/rollback/catch_up.py explains
+this, and the attributes `seen` and `taken` of a space.
+"""
 
 from __future__ import annotations
 
@@ -44,8 +49,9 @@ class UpdateReader(Reader):
     def list_newest(
         self, name: str | None, *, before: int | None = None, limit: int = 100, only_open: bool = False
     ) -> list[UpdateInfo] | Refusal:
-        """Lists the updates with IDs below `before`, newest first. `name` restricts them to those covering
-        that space.
+        """Lists the updates with IDs below `before`, newest first.
+
+        `name` restricts them to those covering that space.
         """
         updates = self.registry.updates
         if name is None:
@@ -76,7 +82,7 @@ class UpdateReader(Reader):
         update = registry.updates.find(update_id)
         if update is None:
             return unknown_update(update_id, None)
-        if update.spaces is UNSET:
+        if update.spaces is UNSET:  # `parts` lists all of its spaces
             return list(update.parts[start : start + limit])
         bulk_seqs = registry.bulk.of_update(update_id)
         uids = chain.from_iterable(registry.bulk.taken[seq] for seq in bulk_seqs)
@@ -95,7 +101,7 @@ class UpdateReader(Reader):
         if update.state != OPEN or update.prefix is UNSET:
             return update
         bulk = self.registry.bulk
-        if update.spaces is UNSET:
+        if update.spaces is UNSET:  # `parts` lists all of its spaces
             spaces = [(self.registry.by_uid[part.uid], part.snapshot) for part in update.parts]
             modified_count = sum(space.lvc != space.snapshots[snapshot_id].facts.lvc for space, snapshot_id in spaces)
         else:
@@ -127,6 +133,7 @@ class UpdateReader(Reader):
             if holder is not None and writer is not None and holder.program != writer.program:
                 return None
         snapshot = find_update_snapshot(registry, resolved(registry, space), str(update.id))
+        # An owner is identified by the epoch in which it took over.
         began_after_takeover = not isinstance(snapshot, Refusal) and snapshot.facts.epoch >= space.owner
         return None if began_after_takeover else update
 

@@ -10,6 +10,10 @@ A rollback to a time takes three steps, because apply cannot read the archive:
 3. `RollbackSpacesOp` rolls back to that bulk snapshot.
 
 Generators yield None where other work may run, and finally the result of the operation.
+
+catch_up.py explains `space.seen` and `space.taken`. `space.gone` describes the deletion of a space, and is None while
+the space exists. `catalogue.moment` holds the log index and time of the entry that is being applied. The `fence` of a
+bulk operation is the new epoch of its spaces.
 """
 
 from __future__ import annotations
@@ -96,11 +100,11 @@ class BulkRollbacks:
         """
         registry = self.registry
         stage = ""
-        stage_parts = 0
+        stage_part_count = 0
         if isinstance(request, RecallSpacesOp):
             stage = request.stage or ""
-            stage_parts = request.stage_parts
-        staged_writes = registry.stages.collect(stage, stage_parts)
+            stage_part_count = request.stage_parts
+        staged_writes = registry.stages.collect(stage, stage_part_count)
         bulk_snapshot = registry.bulk.snapshot_at_index(request.snapshot_index)
         if bulk_snapshot is None or isinstance(staged_writes, Refusal):
             yield staged_writes if isinstance(staged_writes, Refusal) else TOO_LATE
@@ -110,16 +114,16 @@ class BulkRollbacks:
         deferred_replacements: list[Replacement] = []
         may_defer = registry.bulk.replacement_bytes < DEFERRED_BYTES_MAX
         for older in request.spaces:
-            facts = registry.look_up(older.uid)
-            if facts is not None and facts.gone is None:
-                pending = [operation for operation in registry.bulk.since(facts.seen) if operation.covers(facts)]
+            metadata = registry.look_up(older.uid)
+            if metadata is not None and metadata.gone is None:
+                pending = [operation for operation in registry.bulk.since(metadata.seen) if operation.covers(metadata)]
                 is_at_snapshot = pending == [bulk_snapshot]
-                if isinstance(older, Replacement) and may_defer and is_at_snapshot and facts.lvc == older.base:
+                if isinstance(older, Replacement) and may_defer and is_at_snapshot and metadata.lvc == older.base:
                     deferred_replacements.append(older)
                     yield None
                     continue
                 if registry.level < DELETION_HISTORY or not is_at_snapshot:
-                    self.catalogue.find(facts.name)  # applies the pending bulk operations
+                    self.catalogue.find(metadata.name)  # applies the pending bulk operations
             space = registry.by_uid.get(older.uid)
             state = None if space is None else at_bulk_snapshot(registry, space, bulk_snapshot.seq)
             if space is None or state is None or state.lvc != older.base:
@@ -139,9 +143,9 @@ class BulkRollbacks:
         if deferred_replacements and bulk_snapshot.seq not in registry.bulk.replacement_counts:
             registry.set_timer(bulk_snapshot.now_ms + ROLLBACK_PREPARATION_MS_MAX, PREPARED_TTL, bulk_snapshot.seq)
         registry.bulk.add_replacements(bulk_snapshot, deferred_replacements)
-        book = DiscardingUndoBook()
+        undo_book = DiscardingUndoBook()
         for space, state, tx, writes in checked_spaces:
-            for _ in apply_slices(state, tx, writes, book, self.catalogue.moment, position):
+            for _ in apply_slices(state, tx, writes, undo_book, self.catalogue.moment, position):
                 yield None
             self._replace_snapshot(space, state, bulk_snapshot.seq)
             yield None
@@ -191,8 +195,10 @@ class BulkRollbacks:
             snapshot = registry.bulk.operations[seq]
             if only_uids != () and (scope := self._scope_fields(snapshot, prefix)) is not None:
                 scope["uids"] = only_uids or scope["uids"]
-                outcome: dict[str, Any] = {"update": update, "back": back, "reason": reason, "fence": epoch}
-                registry.add_bulk(BulkEnd(to=(snapshot.seq,), **scope, **outcome, **self.catalogue.next_bulk_fields()))
+                end_fields: dict[str, Any] = {"update": update, "back": back, "reason": reason, "fence": epoch}
+                registry.add_bulk(
+                    BulkEnd(to=(snapshot.seq,), **scope, **end_fields, **self.catalogue.next_bulk_fields())
+                )
         return epoch
 
     def _scope_fields(self, snapshot: BulkOperation, prefix: str | None) -> dict[str, Any] | None:
@@ -225,7 +231,7 @@ class BulkRollbacks:
             yield plan
             return
         key_outcome: Result | None = None
-        if request.steps:
+        if request.steps:  # key-value changes that are committed together with the rollback
             for key_outcome in self.keys.run(request.steps, request.reason):
                 if key_outcome is None:
                     yield None

@@ -3,6 +3,9 @@
 The leader computes the new content outside of apply, and states which version of each space it is based on
 (cluster/service/rollback/plan.py). If any of the spaces has changed since then, the whole entry is refused. Otherwise
 it records a bulk operation (node/tables/bulk.py), which is applied to each space later.
+
+Generators work in *slices*: they yield None wherever the event loop may run other tasks. Replacements that do not fit
+into the entry are *staged*: earlier entries carry them in parts.
 """
 
 from __future__ import annotations
@@ -29,8 +32,9 @@ _replacements_decoder: Final = msgspec.msgpack.Decoder(list[Replacement])
 
 
 def find_outdated(registry: Registry, bases: list[tuple[int, int]]) -> Iterator[list[int] | None]:
-    """Finds the uids of the spaces that were deleted or have changed. `bases` contains each uid and its
-    expected LVC.
+    """Finds the uids of the spaces that were deleted or have changed.
+
+    `bases` contains each uid and its expected LVC.
     """
     changed_uids = []
     for count, (uid, lvc) in enumerate(bases, 1):
@@ -46,38 +50,43 @@ def _is_at_version(registry: Registry, uid: int, lvc: int) -> bool:
     if registry.spaces.is_certainly_at(uid, lvc, registry.bulk.seq):
         return True  # the fast path, which nearly all spaces take
     space = find_metadata(registry, uid, snapshots=False)
+    # `gone` describes the deletion of a space, and is None while the space exists.
     return space is not None and space.gone is None and space.lvc == lvc
 
 
 def replace_spaces(
     registry: Registry, catalogue: Catalogue, keys: KeyChanges, request: ReplaceSpacesOp
 ) -> Iterator[Result | None]:
-    """Replaces the content of all spaces, or of none. A refusal keeps the staged replacements for the
-    leader's retry.
+    """Replaces the content of all spaces, or of none.
+
+    A refusal keeps the staged replacements for the leader's retry.
     """
-    staged_parts = check_reason(request.reason) or registry.stages.collect(request.stage or "", request.stage_parts)
-    if isinstance(staged_parts, Refusal):
-        yield staged_parts
+    staged_or_refusal = check_reason(request.reason) or registry.stages.collect(
+        request.stage or "", request.stage_parts
+    )
+    if isinstance(staged_or_refusal, Refusal):
+        yield staged_or_refusal
         return
     yield None
     staged_replacements = (
-        _replacements_decoder.decode(b"".join(part for _, part in staged_parts)) if staged_parts else []
+        _replacements_decoder.decode(b"".join(part for _, part in staged_or_refusal)) if staged_or_refusal else []
     )
     replacement_by_uid = {replacement.uid: replacement for replacement in [*staged_replacements, *request.spaces]}
-    for uid in request.without:
+    for uid in request.without:  # staged replacements that the leader has withdrawn
         replacement_by_uid.pop(uid, None)
 
-    undone_writes = 0
+    undone_write_count = 0
     for count, replacement in enumerate(replacement_by_uid.values(), 1):
         if not _is_at_version(registry, replacement.uid, replacement.base):
             space = registry.by_uid.get(replacement.uid)
-            name = f"a space (uid {replacement.uid})" if space is None else f"space {space.name!r}"
-            yield Refusal("rate_limited", f"{name} was changed while this was prepared: try it again")
+            subject = f"a space (uid {replacement.uid})" if space is None else f"space {space.name!r}"
+            # The code `rate_limited` indicates that a retry may succeed.
+            yield Refusal("rate_limited", f"{subject} was changed while this was prepared: try it again")
             return
         if registry.updates.open and (update_id := registry.update_over(registry.by_uid[replacement.uid])):
             yield update_in_progress_refusal(update_id, f"space {registry.by_uid[replacement.uid].name!r}")
             return
-        undone_writes += replacement.undone or 0
+        undone_write_count += replacement.undone or 0
         if count % SPACES_PER_SLICE == 0:
             yield None
     if not replacement_by_uid:
@@ -86,8 +95,9 @@ def replace_spaces(
 
     make_operation: Callable[..., BulkReplace] = BulkReplace
     if isinstance(request, ReplacePartsOp):
+        # Only the path `only` is rolled back. `everywhere` means in all members, not only those that match a condition.
         make_operation = partial(BulkReplacePart, only=request.only or "", everywhere=request.everywhere)
-        if request.steps:
+        if request.steps:  # key-value changes that are committed together with the rollback
             for key_outcome in keys.run(request.steps, request.reason):
                 if isinstance(key_outcome, Refusal):
                     yield key_outcome
@@ -96,10 +106,10 @@ def replace_spaces(
 
     # All checks have passed.
     registry.stages.drop(request.stage or "")
-    undo = undo_label(catalogue, request.ident)
+    label = undo_label(catalogue, request.ident)
     uids = tuple(sorted(replacement_by_uid))
-    catalogue.add_bulk_snapshot(request.prefix or "", (), reason="rollback", label=undo, uids=uids)
-    registry.counter += 1
+    catalogue.add_bulk_snapshot(request.prefix or "", (), reason="rollback", label=label, uids=uids)
+    registry.counter += 1  # allocates the new epoch of the spaces, which the operation stores as `fence`
     operation = make_operation(
         prefix=request.prefix or "",
         uids=uids,
@@ -113,20 +123,20 @@ def replace_spaces(
         registry.bulk.add_replacements(operation, batch)
         yield None
 
-    entry = catalogue.moment
+    entry = catalogue.moment  # the log entry that is being applied
     response = SpacesRolledBack(
         index=entry.index,
         prefix=request.prefix,
         to=request.to,
         changed=len(replacement_by_uid),
-        writes=undone_writes,
-        made=0,
+        writes=undone_write_count,
+        made=0,  # the number of newer spaces that were deleted
         restored=0,
-        undo=undo,
+        undo=label,
         epoch=operation.fence,
     )
     event_body = {
-        name: getattr(response, name) for name in ("prefix", "to", "changed", "writes", "made", "restored", "undo")
+        field: getattr(response, field) for field in ("prefix", "to", "changed", "writes", "made", "restored", "undo")
     }
     event_body |= {"epoch": response.epoch, "reason": request.reason, "only": request.only}
     registry.events.add(entry.index, "spaces.rolled_back", "", entry.wall_ms, event_body)

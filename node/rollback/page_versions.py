@@ -1,6 +1,8 @@
 """Reconstructs an earlier version of one page, for a member whose own copy is corrupt or lost.
 
 It uses this node's snapshots and before-images. The result may be wrong, so the receiver must verify its digest.
+
+`page >> 8` is the number of a page's leaf in the page table, and `page & 255` is its index in that leaf.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 Every rollback builds the target state as a scratch copy and preserves the current state as a snapshot. The live content
 changes only in `Reverter._finish`, after all checks have passed.
+
+`snapshot.facts` is the metadata of a snapshot. `snapshot.after` is the state of dirty-page tracking just after it was
+taken. A *covered* snapshot is protected from eviction.
 """
 
 from __future__ import annotations
@@ -87,18 +90,18 @@ class Reverter:
         `update` is the ID of the update that this rollback ends. `epoch` is the new epoch; 0 increments the current
         one.
         """
-        facts = target.facts
-        restored_state = PastState(Table(space.heap, target.leaves), facts.size, facts.pages, target.after)
-        previous = self._preserve_current(space, facts.lvc, entry, target)
+        info = target.facts
+        restored_state = PastState(Table(space.heap, target.leaves), info.size, info.pages, target.after)
+        previous = self._preserve_current(space, info.lvc, entry, target)
         # A prepared state was derived from a later one, so even shared leaves can contain later page versions.
         # Comparing with an empty table ensures that no leaf is skipped.
-        is_prepared = facts.reason == MOMENT and entry.level >= CACHE_INDEPENDENT_APPLY
-        changed_pages = pages_since(previous.snapshot.leaves, {}, facts.lvc) if is_prepared else None
+        is_prepared = info.reason == MOMENT and entry.level >= CACHE_INDEPENDENT_APPLY
+        changed_pages = pages_since(previous.snapshot.leaves, {}, info.lvc) if is_prepared else None
         return self._finish(
-            space, restored_state, previous, facts.lvc, target.id, entry, undo_key, reason, changed_pages, update, epoch
+            space, restored_state, previous, info.lvc, target.id, entry, undo_key, reason, changed_pages, update, epoch
         )
 
-    def to_foreign(
+    def to_foreign_snapshot(
         self,
         space: SpaceState,
         target: SnapshotState | None,
@@ -116,17 +119,17 @@ class Reverter:
         of this space, and dirty-page tracking restarts without a baseline.
         """
         leaves: dict[int, Leaf] = {}
-        size = pages = source_interval = 0
+        size = page_count = source_interval = 0
         source_lvc = space.lvc
         if target is not None:
             leaves = target.leaves
             size = target.facts.size
-            pages = target.facts.pages
+            page_count = target.facts.pages
             source_lvc = target.facts.lvc
             source_interval = target.after.interval
         previous = self._preserve_current(space, None if lvc == space.lvc else lvc, entry)
         interval = min(max(space.interval, source_interval) + 1, INTERVAL_MAX)
-        restored_state = PastState(Table(space.heap, leaves), size, pages, Context(interval, interval))
+        restored_state = PastState(Table(space.heap, leaves), size, page_count, Context(interval, interval))
         changed_pages = used_pages(previous.snapshot.leaves, leaves)
         to_lvc = source_lvc if lvc is None else lvc
         return self._finish(space, restored_state, previous, to_lvc, 0, entry, undo_key, reason, changed_pages)
@@ -210,7 +213,7 @@ class Reverter:
         `to_lvc` is the version that is restored, or None if the new content is not an earlier version. If the snapshot
         ring is full, `target` is protected from eviction, because it may be needed again.
         """
-        undone = 0 if to_lvc is None else changes_since(space, to_lvc) or 0
+        undone_count = 0 if to_lvc is None else changes_since(space, to_lvc) or 0
         if to_lvc is not None and entry.level >= ROLLBACK_HISTORY:
             record_rollback(space, to_lvc, WHOLE)
         context = space.context()
@@ -230,7 +233,7 @@ class Reverter:
             return _ReplacedState(snapshot, context, UNSET)
         if to_lvc is not None:
             snapshot.facts = replace(snapshot.facts, led_to=to_lvc)
-        return _ReplacedState(snapshot, context, undone)
+        return _ReplacedState(snapshot, context, undone_count)
 
     def _finish(
         self,
@@ -271,11 +274,11 @@ class Reverter:
         space.log_seq += 1
 
         author = AUTHOR.pack(self.book.author) if self.book.author else b""
-        head = HEAD.pack(
+        header = HEAD.pack(
             ROLLBACK, AUTHORED if author else 0, len(author), 0, RECORD_VERSION, 0, space.uid, space.lvc, space.epoch,
             entry.index, entry.wall_ms, space.log_seq, size_before, space.size, pages_before, *previous.context,
         )  # fmt: skip
-        record = head + author + ROLLED_BACK.pack(from_lvc, to_lvc, target_id, previous.snapshot.id, pages_reverted)
+        record = header + author + ROLLED_BACK.pack(from_lvc, to_lvc, target_id, previous.snapshot.id, pages_reverted)
         space.window.retain(space.lvc, old_leaves)
         self.book.log_retained_pages(space.uid, space.lvc, space.heap, old_leaves, range(size_before), entry.level)
         self.book.append(
@@ -294,7 +297,7 @@ class Reverter:
             from_lvc=from_lvc,
             to_lvc=to_lvc,
             snapshot=target_id or None,
-            left_snapshot=previous.snapshot.id,
+            left_snapshot=previous.snapshot.id,  # the snapshot with which this rollback can be undone
             pages_reverted=pages_reverted,
             verified=True,
             undone=previous.undone,

@@ -2,6 +2,9 @@
 
 The oldest record of a page determines the version to restore. If the page was absent then, or a snapshot still has
 that version, the other records are not needed. Otherwise, all before-images are restored, newest first.
+
+The *mark* of a page is the snapshot interval of its last write, which determines whether it is dirty. `page >> 8` is
+the number of the page's leaf in the page table, and `page & 255` is its index in that leaf.
 """
 
 from __future__ import annotations
@@ -28,18 +31,20 @@ Rows = npt.NDArray[Any]
 
 PAGES_PER_SLICE: Final = 8  # pages that are undone between two yields
 # NumPy equivalents of the layouts HEAD (only the fields that undoing needs) and PAGE_AND_RANGE.
-HEAD_COLUMNS: Final = np.dtype({
+HEADER_DTYPE: Final = np.dtype({
     "names": ["kind", "flags", "id_bytes", "ranges", "version", "pages", "uid", "lvc", "seq"],
     "formats": ["u1", "u1", ">u2", ">u2", ">u2", ">u4", ">u8", ">u8", ">u8"],
     "offsets": [0, 1, 2, 4, 6, 8, 12, 20, 52],
     "itemsize": 60,
 })  # fmt: skip
-SMALL_COLUMNS: Final = np.dtype([
+PAGE_AND_RANGE_DTYPE: Final = np.dtype([
     ("page", ">u8"), ("version", ">u8"), ("mark", ">u4"), ("present", "u1"),
     ("offset", ">u8"), ("length", ">u4"), ("nbytes", ">u4"), ("before_crc", ">u4"), ("after_crc", ">u4"),
 ])  # fmt: skip
 invariant(
-    SMALL_COLUMNS.itemsize == PAGE_AND_RANGE.size, "docs/internals/format.md, undo record", size=SMALL_COLUMNS.itemsize
+    PAGE_AND_RANGE_DTYPE.itemsize == PAGE_AND_RANGE.size,
+    "the dtype must match the undo record in docs/internals/format.md",
+    size=PAGE_AND_RANGE_DTYPE.itemsize,
 )
 
 
@@ -88,14 +93,14 @@ def _is_intact(heap: Heap, slot: int, start: int, nbytes: int, crc: int) -> bool
 
 
 def undo_small_records(
-    table: Table, raw: memoryview, starts: npt.NDArray[np.int64], heads: Rows, snapshot_pages: SnapshotPages
+    table: Table, raw: memoryview, starts: npt.NDArray[np.int64], headers: Rows, snapshot_pages: SnapshotPages
 ) -> Iterator[None]:
     """Undoes the small records at the offsets `starts` in `raw`, which are ordered newest first.
 
     Raises CorruptSlot, or LocalCorruption if a page does not contain what its newest record wrote.
     """
-    range_offsets = starts + HEAD.size + heads["id_bytes"]
-    rows = rows_at(raw, range_offsets, SMALL_COLUMNS)
+    range_offsets = starts + HEAD.size + headers["id_bytes"]
+    rows = rows_at(raw, range_offsets, PAGE_AND_RANGE_DTYPE)
     image_offsets = (range_offsets + PAGE_AND_RANGE.size).tolist()
     # Group the records by page. The stable sort keeps the newest record of each page first.
     order = np.argsort(rows["page"], kind="stable")
@@ -103,8 +108,8 @@ def undo_small_records(
     group_ends = np.flatnonzero(np.append(pages[1:] != pages[:-1], True)).tolist()
     records_by_page: list[int] = order.tolist()
     row_of: list[tuple[int, ...]] = rows.tolist()
-    lvc_of: list[int] = heads["lvc"].tolist()
-    uid = int(heads["uid"][0])
+    lvc_of: list[int] = headers["lvc"].tolist()
+    uid = int(headers["uid"][0])
     first = 0
     for page_count, last in enumerate(group_ends, 1):
         oldest = records_by_page[last]
@@ -166,6 +171,6 @@ def _restore_range(
 def checksum_error(offset: int, length: int, uid: int, lvc: int, actual_crc: int, expected_crc: int) -> LocalCorruption:
     """Returns the error for bytes in memory that differ from what the log wrote."""
     return LocalCorruption(
-        f"bytes [{offset}, {offset + length}) of space uid {uid} are not what LVC {lvc} wrote: "
+        f"bytes [{offset}, {offset + length}) of space uid {uid} differ from what LVC {lvc} wrote: "
         f"crc {actual_crc:08x}, expected {expected_crc:08x}"
     )

@@ -2,6 +2,10 @@
 
 The records are applied to a scratch copy (`PastState`). Rollbacks, reads of an LVC and dry runs can therefore share
 this code, and a failed check leaves the live state unchanged. Generators yield where other work may run.
+
+`log_seq` numbers the before-images of a space consecutively. The *mark* of a page is the snapshot interval of its last
+write, which determines whether it is dirty. `page >> 8` is the number of the page's leaf in the page table, and `page &
+255` is its index in that leaf.
 """
 
 from __future__ import annotations
@@ -18,7 +22,7 @@ from lastgood_server.node.pages.damage import LocalCorruption
 from lastgood_server.node.pages.digest import LEAF_PAGES
 from lastgood_server.node.pages.page_table import Leaves, Table
 from lastgood_server.node.rollback.small_records import (
-    HEAD_COLUMNS,
+    HEADER_DTYPE,
     Rows,
     SnapshotPages,
     checksum_error,
@@ -109,17 +113,17 @@ def undo_to_version(state: PastState, book: UndoBook, space: SpaceState, to_lvc:
 
         # Read a batch of records, and undo each sequence of small records in one step.
         raw, starts = book.read_batch(window, lvc, to_lvc)
-        heads = rows_at(raw, starts, HEAD_COLUMNS)
-        seq_stop = _check_chain(heads, window.uid, lvc, seq_stop)
-        is_small = (heads["kind"] == TX) & (heads["ranges"] == 1) & (heads["pages"] == 1)
-        is_small &= heads["flags"] & KEEPS_TAIL == 0
+        headers = rows_at(raw, starts, HEADER_DTYPE)
+        seq_stop = _check_chain(headers, window.uid, lvc, seq_stop)
+        is_small = (headers["kind"] == TX) & (headers["ranges"] == 1) & (headers["pages"] == 1)
+        is_small &= headers["flags"] & KEEPS_TAIL == 0
         if window.retained:
-            is_small &= ~np.isin(heads["lvc"], list(window.retained))
+            is_small &= ~np.isin(headers["lvc"], list(window.retained))
         lvc -= len(starts)
         boundaries = np.flatnonzero(np.diff(is_small)) + 1  # between small records and others
         for first, stop in pairwise([0, *boundaries.tolist(), len(starts)]):
             if is_small[first]:
-                yield from undo_small_records(state.table, raw, starts[first:stop], heads[first:stop], snapshot_pages)
+                yield from undo_small_records(state.table, raw, starts[first:stop], headers[first:stop], snapshot_pages)
                 continue
             ends = [*starts[first + 1 : stop + 1].tolist(), len(raw)]
             slice_bytes = 0
@@ -131,33 +135,33 @@ def undo_to_version(state: PastState, book: UndoBook, space: SpaceState, to_lvc:
                 slice_bytes += end - start
         oldest_record_start = int(starts[-1])
     if from_lvc > to_lvc:
-        head = UndoHead._make(HEAD.unpack_from(raw, oldest_record_start))
-        state.size, state.pages = head.size_before, head.pages_before
-        state.context = Context(*head[HEAD_CONTEXT:])
+        header = UndoHead._make(HEAD.unpack_from(raw, oldest_record_start))
+        state.size, state.pages = header.size_before, header.pages_before
+        state.context = Context(*header[HEAD_CONTEXT:])
 
 
-def _check_link(head: UndoHead, uid: int, lvc: int, seq_stop: int | None) -> int:
+def _check_link(header: UndoHead, uid: int, lvc: int, seq_stop: int | None) -> int:
     """Like `_check_chain`, for one record."""
-    if (head.uid, head.lvc) != (uid, lvc):
-        raise LocalCorruption(f"the undo record of LVC {lvc} of uid {uid} is another one: {head}")
-    if seq_stop not in (None, head.seq_stop):
-        raise LocalCorruption(f"undo record of LVC {lvc} ends at log_seq {head.seq_stop}, expected {seq_stop}")
-    return head.seq
+    if (header.uid, header.lvc) != (uid, lvc):
+        raise LocalCorruption(f"expected the undo record of LVC {lvc} of uid {uid}, found {header}")
+    if seq_stop not in (None, header.seq_stop):
+        raise LocalCorruption(f"undo record of LVC {lvc} ends at log_seq {header.seq_stop}, expected {seq_stop}")
+    return header.seq
 
 
-def _check_chain(heads: Rows, uid: int, newest_lvc: int, seq_stop: int | None) -> int:
+def _check_chain(headers: Rows, uid: int, newest_lvc: int, seq_stop: int | None) -> int:
     """Checks that the records belong to the space, descend from `newest_lvc`, and leave no gap in `log_seq`.
 
     Returns the first `log_seq` of the oldest record.
     """
-    lvcs = newest_lvc - np.arange(len(heads))
-    is_expected = (heads["lvc"] == lvcs) & (heads["uid"] == uid) & (heads["version"] == RECORD_VERSION)
+    lvcs = newest_lvc - np.arange(len(headers))
+    is_expected = (headers["lvc"] == lvcs) & (headers["uid"] == uid) & (headers["version"] == RECORD_VERSION)
     if not is_expected.all():
         row = int(np.argmin(is_expected))
-        raise LocalCorruption(f"the undo record of LVC {lvcs[row]} of uid {uid} is another one: {heads[row]}")
-    seqs = heads["seq"].astype(np.int64)
-    seq_counts = log_seq_count(heads["ranges"].astype(np.int64), heads["flags"].astype(np.int64))
-    ends = seqs + np.where(heads["kind"] == ROLLBACK, 1, seq_counts)
+        raise LocalCorruption(f"expected the undo record of LVC {lvcs[row]} of uid {uid}, found {headers[row]}")
+    seqs = headers["seq"].astype(np.int64)
+    seq_counts = log_seq_count(headers["ranges"].astype(np.int64), headers["flags"].astype(np.int64))
+    ends = seqs + np.where(headers["kind"] == ROLLBACK, 1, seq_counts)
     expected = np.concatenate(([ends[0] if seq_stop is None else seq_stop], seqs[:-1]))
     if not (ends == expected).all():
         row = int(np.argmax(ends != expected))
@@ -167,12 +171,12 @@ def _check_chain(heads: Rows, uid: int, newest_lvc: int, seq_stop: int | None) -
 
 def undo_record(table: Table, record: UndoRecord, window: UndoWindow) -> Iterator[None]:
     """Undoes one record of any kind in the table. It yields periodically, because a record can contain 64 MiB."""
-    head = record.head
-    if head.kind == ROLLBACK:
-        table.swap(window.retained[head.lvc])
+    header = record.head
+    if header.kind == ROLLBACK:
+        table.swap(window.retained[header.lvc])
         return
-    if head.flags & SETS_SIZE:
-        retained_leaves = window.retained.get(head.lvc)
+    if header.flags & SETS_SIZE:
+        retained_leaves = window.retained.get(header.lvc)
         if retained_leaves is not None:
             table.leaves.update(retained_leaves)
     slice_bytes = 0
@@ -180,7 +184,7 @@ def undo_record(table: Table, record: UndoRecord, window: UndoWindow) -> Iterato
         if slice_bytes >= SLICE_BYTES:
             yield
             slice_bytes = 0
-        undo_range(table.writable_page, table.heap.page_size, image, head)
+        undo_range(table.writable_page, table.heap.page_size, image, header)
         slice_bytes += image.length
     for count, (page, version, mark, was_present) in enumerate(record.pages, 1):
         if count % LEAF_PAGES == 0:
@@ -193,7 +197,7 @@ def undo_record(table: Table, record: UndoRecord, window: UndoWindow) -> Iterato
             table.clear(leaf, index)
 
 
-def undo_range(page_of: Callable[[int], memoryview], page_size: int, image: UndoRange, head: UndoHead) -> None:
+def undo_range(page_of: Callable[[int], memoryview], page_size: int, image: UndoRange, header: UndoHead) -> None:
     """Verifies that a range contains what was written, and restores its before-image, padded with zeros.
 
     `page_of` must return a writable page.
@@ -210,7 +214,7 @@ def undo_range(page_of: Callable[[int], memoryview], page_size: int, image: Undo
         parts.append(part)
         position += len(part)
     if crc != after_crc:
-        raise checksum_error(offset, length, head.uid, head.lvc, crc, after_crc)
+        raise checksum_error(offset, length, header.uid, header.lvc, crc, after_crc)
     position = 0
     for part in parts:
         old_bytes = before[position : position + len(part)]

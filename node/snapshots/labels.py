@@ -96,7 +96,8 @@ def find_update_snapshot(registry: Registry, space: SpaceState, update: str) -> 
 def add_label_limits(registry: Registry) -> Iterator[None]:
     """Gives each space a separate limit for labelled snapshots, when the cluster reaches level UPDATE_HOLDERS.
 
-    The limit is at least their current number, so that an upgrade removes nothing. Yields between slices.
+    The limit is at least their current number, so that an upgrade removes nothing. Yields periodically, so that other
+    tasks can run.
     """
 
     for number, space in enumerate(registry.by_uid.values()):

@@ -1,4 +1,8 @@
-"""Validates snapshot policies, and decides from replicated counters when an automatic snapshot is due."""
+"""Validates snapshot policies, and decides from replicated counters when an automatic snapshot is due.
+
+A *hybrid* snapshot is a difference from the baseline, and becomes the new baseline. `policy.ring` is the number of
+snapshots of each origin, such as requested or automatic, that a space retains.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,8 @@
 
 The recreated space gets a new policy and new snapshots. The old ones are preserved until the update ends, because its
 rollback would restore them.
+
+`space.before` holds the old settings in the meantime.
 """
 
 from __future__ import annotations
@@ -25,18 +27,18 @@ def begin_recreation(space: SpaceState) -> None:
 
 
 def end_recreation(
-    space: SpaceState, entry: ApplyContext, events: EventBook, *, back: bool, but: SnapshotState | None = None
+    space: SpaceState, entry: ApplyContext, events: EventBook, *, is_rollback: bool, keep: SnapshotState | None = None
 ) -> None:
     """Ends the update for a space that may have been recreated during it.
 
-    `back` means that the update is being rolled back, which restores the original settings. The preserved snapshots
-    become subject to normal retention again, except for `but`, which the caller still needs.
+    `is_rollback` means that the update is being rolled back, which restores the original settings. The preserved
+    snapshots become subject to normal retention again, except for `keep`, which the caller still needs.
     """
     original = space.before
     space.before = None
     if original is None:
         return
-    if back:
+    if is_rollback:
         policy = decode_policy(original.policy)
         if policy.interval_s != space.policy.interval_s:
             space.interval_due_ms = None
@@ -45,7 +47,7 @@ def end_recreation(
         space.forked_from = original.forked_from
     last_preserved_id = original.snapshots
     released_snapshots = [
-        snapshot for snapshot in space.snapshots.values() if snapshot.id <= last_preserved_id and snapshot is not but
+        snapshot for snapshot in space.snapshots.values() if snapshot.id <= last_preserved_id and snapshot is not keep
     ]
     for snapshot in released_snapshots:
         space.set_covered(snapshot, covered=False)

@@ -1,4 +1,7 @@
-"""Checks the conditions of a transaction over several spaces. The applier writes its parts only if all of them hold."""
+"""Checks the conditions of a transaction over several spaces. The applier writes its parts only if all of them hold.
+
+Users know such a *joint* transaction as an atomic save. Each of its *parts* is a transaction on one space.
+"""
 
 from __future__ import annotations
 
@@ -45,18 +48,20 @@ def _check_updates(registry: Registry, spaces: Sequence[SpaceState]) -> Refusal 
     name_by_update = {_undoing_update(registry, space): space.name for space in spaces}
     if len(name_by_update) <= 1:
         return None
-    update = max(name_by_update)
-    covered_name = name_by_update[update]
+    update_id = max(name_by_update)
+    covered_name = name_by_update[update_id]
     other_name = name_by_update[min(name_by_update)]
     detail = (
-        f"update {update} covers space {covered_name!r} but not {other_name!r}, so its rollback would undo only part "
-        "of this transaction; retry after the update has ended"
+        f"update {update_id} covers space {covered_name!r} but not {other_name!r}, so its rollback would undo only "
+        "part of this transaction; retry after the update has ended"
     )
-    return Refusal("update_in_progress", detail, {"update": update, "space": covered_name})
+    return Refusal("update_in_progress", detail, {"update": update_id, "space": covered_name})
 
 
 def _undoing_update(registry: Registry, space: SpaceState) -> int:
-    """Returns the open update whose failure would undo a write to the space, or 0. A failed update also deletes the
-    spaces that were created under its prefix in the meantime."""
+    """Returns the open update whose failure would undo a write to the space, or 0.
+
+    A failed update also deletes the spaces that were created under its prefix in the meantime.
+    """
     prefix_update = registry.updates.covering(space.name)
     return registry.update_over(space) or (0 if prefix_update is None else prefix_update.id)

@@ -2,6 +2,9 @@
 
 Steps modify the key table provisionally, and are then all committed or all reverted. A refusal includes the error of
 each step that failed.
+
+A *step* is one operation of the transaction, such as `set` or `cas` (compare and set). Generators work in *slices*:
+they yield None wherever the event loop may run other tasks.
 """
 
 from __future__ import annotations

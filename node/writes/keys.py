@@ -1,4 +1,9 @@
-"""Applies changes and rollbacks of keys, and saves and restores the keys that an update covers."""
+"""Applies changes and rollbacks of keys, and saves and restores the keys that an update covers.
+
+A *route* is the set of keys that assigns users to the versions of a service (routes.py). To *fence* a space is to give
+it a new epoch, so that writes with the old epoch are rejected. Generators work in *slices*: they yield None wherever
+the event loop may run other tasks. `catalogue.moment` holds the log index and time of the entry that is being applied.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,8 @@
 
 The effect must equal that of calling `transact.touch_page` and copying the bytes for each page, which
 tests/unit/node/writes/test_whole_pages.py verifies.
+
+transact.py explains leaves, slots and marks.
 """
 
 from __future__ import annotations
@@ -18,7 +20,9 @@ from lastgood_server.wal.checks import invariant
 
 _UNDO_PAGE_DTYPE: Final = np.dtype([("page", ">u8"), ("version", ">u8"), ("mark", ">u4"), ("present", "u1")])
 invariant(
-    _UNDO_PAGE_DTYPE.itemsize == PAGE.size, "docs/internals/format.md, undo record page", size=_UNDO_PAGE_DTYPE.itemsize
+    _UNDO_PAGE_DTYPE.itemsize == PAGE.size,
+    "the dtype must match a page of the undo record in docs/internals/format.md",
+    size=_UNDO_PAGE_DTYPE.itemsize,
 )
 
 

@@ -167,14 +167,14 @@ async def test_small_states_and_authors_survive_kills_and_concurrent_writes(tmp_
 
 @pytest.mark.parametrize("images", [(b"before", b""), (b"", b"before")])
 def test_deduplication_keeps_rollback_record_with_before_image(images):
-    heads, nothing = np.zeros((2, records.COLUMNS), np.int64), records.objects([b"", b""])
+    heads, nothing = np.zeros((2, records.COLUMNS), np.int64), records.to_object_array([b"", b""])
     heads[:, records.FLAGS] = [records.ROLLBACK | records.UNDOES_SMALL * bool(image) for image in images]
-    both = records.Records(heads, nothing, nothing, records.objects(images))
+    both = records.Records(heads, nothing, nothing, records.to_object_array(images))
     assert records.sort_and_deduplicate(both).images.tolist() == [b"before"]
 
 
 def test_splitting_into_blocks_keeps_each_space_together():
-    uids, nothing = [1, 2, 2, 3, 4, 4, 4, 5], records.objects([b""] * 8)
+    uids, nothing = [1, 2, 2, 3, 4, 4, 4, 5], records.to_object_array([b""] * 8)
     heads = np.zeros((len(uids), records.COLUMNS), np.int64)
     heads[:, records.UID], heads[:, records.WRITTEN] = uids, runs.BLOCK_BYTES // 2
     parts = runs.split_into_blocks(records.Records(heads, nothing, nothing, nothing), {})
@@ -400,8 +400,8 @@ async def test_author_streaks_are_counted_without_reading_their_runs(tmp_path, m
     for _ in range(600):
         play.save("room", size=20)
         await play.pass_time(play.rng.choice([1_000, 9_000, 50_000]))
-    read, facts = [], runs.facts_of
-    monkeypatch.setattr(runs, "facts_of", lambda row: read.append(row) or facts(row))
+    read, facts = [], runs.unpack_run_numbers
+    monkeypatch.setattr(runs, "unpack_run_numbers", lambda row: read.append(row) or facts(row))
     for _ in range(100):
         await play.check_authors("room", *sorted(play.rng.sample(range(601), 2)))
     for passed_ms in (0, 2 * DAY_MS):
