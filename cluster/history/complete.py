@@ -2,7 +2,10 @@
 
 A *hole* is a range of versions that a node lacks. Ranges are written (low, high), and contain the changes after `low`
 up to and including `high`. Holes are read from other members. If no reachable member has the range, the reader gets
-`MissingHistory`. Thinned history is not missing, but a member that retains more detail is preferred.
+`MissingHistory`. History that was *thinned* to a coarser resolution is not missing, but a member that retains more
+detail is preferred.
+
+A *step* is a delta that turns one version into an older one.
 """
 
 from __future__ import annotations

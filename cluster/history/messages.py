@@ -2,6 +2,8 @@
 
 A request travels as the operation `readHistory` on the stream between two members. A response is MessagePack in a
 Zstandard frame with a checksum.
+
+node/archive/__init__.py defines the terms of the archive, such as run, tier, thinning, sample and anchor.
 """
 
 from __future__ import annotations
@@ -123,12 +125,8 @@ class GetPages(_Query):
 
 
 Query: TypeAlias = GetCoverage | GetAuthors | GetVersions | GetSteps | GetRuns | GetSamples | GetSample | GetPages
-COPY_QUERIES: Final = (
-    GetRuns,
-    GetSamples,
-    GetSample,
-    GetPages,
-)  # the queries that fill gaps, as opposed to serving reads
+# The queries that fill gaps, as opposed to serving reads.
+COPY_QUERIES: Final = (GetRuns, GetSamples, GetSample, GetPages)
 
 
 class ReadHistory(Request, kw_only=True):

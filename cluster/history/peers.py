@@ -87,9 +87,7 @@ class PeerHistory:
         return response
 
     def failed_since(self, began_s: float) -> set[str]:
-        """Returns the members that, since `began_s`, have failed to either supply history or state that they
-        lack it.
-        """
+        """Returns the members that have failed a request since `began_s`. Reporting a gap is not a failure."""
         return {peer for peer, failure_s in self._last_failure_s.items() if failure_s >= began_s}
 
     def _note_failure(self, peer: str) -> None:
@@ -195,8 +193,8 @@ class PeerHistory:
         """
         if not index:
             return True
-        view = await self._request_body(peer, "getCluster", requests.GetCluster())
-        return view is not None and int(view["applied_index"]) >= index
+        cluster_status = await self._request_body(peer, "getCluster", requests.GetCluster())
+        return cluster_status is not None and int(cluster_status["applied_index"]) >= index
 
     async def _fetch_state(
         self, peer: str, space: str, at: str, version: Mapping[str, Any], live: PinnedVersion

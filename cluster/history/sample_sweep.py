@@ -168,11 +168,11 @@ class SampleSweep:
             return False
         newer_state = newer_state._replace(at_ms=hole.until_ms)
         if is_bridged:
-            return await self._store(hole, partial(sample_copy.split_chain_at_hole, hole=hole, upper=newer_state))
+            return await self._store(hole, partial(sample_copy.split_chain_at_hole, hole=hole, newer=newer_state))
         if (older_state := await self._fetch_state(peer, newer_state, offer)) is None:
             return True
         return await self._store(
-            hole, partial(sample_copy.add_bridge, upper=newer_state, older=older_state, offer=offer)
+            hole, partial(sample_copy.add_bridge, newer=newer_state, older=older_state, offer=offer)
         )
 
     async def _fetch_state(self, peer: str, newer_state: StateRef, offer: SampleOffer) -> StateRef | None:
@@ -183,15 +183,15 @@ class SampleSweep:
         uid = newer_state.uid
         lvc = offer.newest_sample.lvc
         thread = self._archivist.thread
-        if (facts := await self._sweep.request(peer, messages.GetSample(uid, lvc))) is None:
+        if (metadata := await self._sweep.request(peer, messages.GetSample(uid, lvc))) is None:
             return None
         state = self._partial_states.get(uid, newer_state)
-        state = state._replace(lvc=lvc, epoch=facts.epoch, size=facts.size, at_ms=offer.newest_sample.made_ms)
+        state = state._replace(lvc=lvc, epoch=metadata.epoch, size=metadata.size, at_ms=offer.newest_sample.made_ms)
         pages_per_request = max(1, min(LEAF_PAGES, PARCEL_BYTES // state.heap.page_size))
-        for leaf in sorted({*facts.leaves, *state.leaves}):
-            for first in range(leaf * LEAF_PAGES, (leaf + 1) * LEAF_PAGES, pages_per_request):
-                digests = await thread.do(partial(_digests, state, range(first, first + pages_per_request)))
-                if (pages := await self._sweep.request(peer, messages.GetPages(uid, lvc, first, digests))) is None:
+        for leaf_number in sorted({*metadata.leaves, *state.leaves}):
+            for first_page in range(leaf_number * LEAF_PAGES, (leaf_number + 1) * LEAF_PAGES, pages_per_request):
+                digests = await thread.do(partial(_digests, state, range(first_page, first_page + pages_per_request)))
+                if (pages := await self._sweep.request(peer, messages.GetPages(uid, lvc, first_page, digests))) is None:
                     self._partial_states.clear()
                     self._partial_states[uid] = state
                     return None
@@ -199,8 +199,8 @@ class SampleSweep:
                     raise Interrupted
                 state = updated_state
         self._partial_states.clear()
-        if await thread.do(state.checksum) != facts.checksum:
-            raise HistoryRejected(f"the sample of version {lvc} does not have its checksum", uid)
+        if await thread.do(state.checksum) != metadata.checksum:
+            raise HistoryRejected(f"the sample of version {lvc} does not match its checksum", uid)
         return state
 
 

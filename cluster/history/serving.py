@@ -1,4 +1,8 @@
-"""Responds to other members' requests for history, using only this node's undo log and archive."""
+"""Responds to other members' requests for history, using only this node's undo log and archive.
+
+messages.py describes each query. node/archive/__init__.py defines the terms of the archive, such as run, tier,
+thinning, sample and anchor.
+"""
 
 from __future__ import annotations
 

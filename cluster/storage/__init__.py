@@ -2,6 +2,6 @@
 
 `NodeStorage` holds the journal, the page heaps, the undo log and the checkpoint. `CheckpointKeeper` schedules
 checkpoints, `Archivist` maintains the archive, and `DiskWatch` reacts to a full disk. `DataLock` ensures that only one
-process uses the directory. A damaged state can be replaced from a peer (`LostState`), but the journal cannot, because
+process uses the directory. A corrupt state can be replaced from a peer (`LostState`), but the journal cannot, because
 it holds the votes and acknowledgements that the node has given.
 """

@@ -1,4 +1,7 @@
-"""Schedules the scans of the whole archive (inspection.py and erasure.py in node/archive). Runs on the event loop."""
+"""Schedules the scans of the whole archive (inspection.py and erasure.py in node/archive). Runs on the event loop.
+
+node/archive/__init__.py defines the terms of the archive, such as run, tier, thinning, sample and anchor.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,7 @@ HOUR_MS: Final = 60 * MINUTE_MS
 ERASURES_PER_AGE: Final = 24  # old history is erased this often within its maximum age, and at least every hour
 # If history has a maximum age, corrupt files are deleted after this time, because they cannot be erased selectively.
 SET_ASIDE_MS_MAX: Final = DAY_MS
-DAMAGES_MAX: Final = 100  # in one report
+REPORTED_FAULTS_MAX: Final = 100  # in one report
 
 
 def _anchor_at_head(samples: Samples, head: ChainHead, state: StateRef) -> None:
@@ -61,8 +64,9 @@ class ArchivePasses:
 
     @property
     def horizon_ms(self) -> int:
-        """The time before which no history is retained. It uses this node's clock, because log time stops
-        while idle.
+        """The time before which no history is retained.
+
+        It uses this node's clock, because log time stops while idle.
         """
         return max(0, self._wall_ms() - min(self.age_ms_max or TIER_RETENTION_MS[-1], TIER_RETENTION_MS[-1]))
 
@@ -99,17 +103,15 @@ class ArchivePasses:
             await thread.do(partial(file.delete_set_aside, set_aside_before_ms))
 
     async def scrub(self) -> None:
-        """Verifies the archive once a day, so that corrupt history is fetched again while other members still
-        have it.
-        """
+        """Verifies the archive once a day, so that corrupt history is fetched while other members still have it."""
         if abs(self._wall_ms() - self._scrubbed_ms) >= DAY_MS:
             await self.verify(BACKGROUND_PAUSE_FACTOR)
 
     async def verify(self, pause_factor: int = 0) -> list[str]:
-        """Reads the whole archive and returns the damage that was found."""
-        damages: dict[str, None] = {}  # used as an ordered set
+        """Reads the whole archive and returns a description of each fault."""
+        faults: dict[str, None] = {}  # used as an ordered set
         self._scrubbed_ms = self._wall_ms()
-        await self._thread.do_steps(inspection.check(self._archive, damages.setdefault), pause_factor)
-        if damages:
-            log.warning("archive.damaged", reason=next(iter(damages)), damages=len(damages))
-        return [*damages][:DAMAGES_MAX]
+        await self._thread.do_steps(inspection.check(self._archive, faults.setdefault), pause_factor)
+        if faults:
+            log.warning("archive.damaged", reason=next(iter(faults)), damages=len(faults))
+        return [*faults][:REPORTED_FAULTS_MAX]

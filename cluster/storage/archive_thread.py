@@ -1,4 +1,7 @@
-"""Lets the event loop run work on the archive's thread, and tracks the spaces whose changes are not archived yet."""
+"""Lets the event loop run work on the archive's thread, and tracks the spaces whose changes are not archived yet.
+
+The *recorder* archives every change (recorder.py), and the *sampler* archives large states (sampler.py).
+"""
 
 from __future__ import annotations
 
@@ -74,7 +77,7 @@ class ArchiveThread:
             await asyncio.sleep(BUSY_POLL_S)
 
     async def read_in_slices(self, start_read: Callable[[], Iterator[Any]]) -> Any:
-        """Runs a long read of the node's state on the loop, in slices."""
+        """Runs a long read of the node's state on the event loop, pausing regularly for other tasks."""
         await self.wait_until_readable()
         return await drain_slices(start_read(), self._now, self.wait_until_readable)
 
@@ -85,8 +88,9 @@ class ArchiveThread:
 
 
 class ChangeTracker:
-    """Tracks the spaces that apply has changed, separately for the sampler and the recorder. Used only on the event
-    loop.
+    """Tracks the spaces that apply has changed, separately for the sampler and the recorder.
+
+    Used only on the event loop.
     """
 
     def __init__(self, machine: StateMachine) -> None:

@@ -24,6 +24,8 @@ _locked_directories: Final[set[str]] = set()
 
 
 class FolderBusy(Exception):
+    """Raised if the data directory is already locked."""
+
     def __init__(self, directory: Path, pid: int) -> None:
         super().__init__(f"{directory} is in use by process {pid}")
         self.directory = directory

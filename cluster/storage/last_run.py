@@ -15,7 +15,8 @@ RUNNING: Final = b"running\n"
 def begin_run(disk: Disk, directory: str) -> str | None:
     """Records that a node is running in this directory, and returns how the previous run ended.
 
-    The result is `stopped` after a clean shutdown, `cut_off` after a kill, halt or power failure, and None if unknown.
+    The result is `stopped` after a clean shutdown, `cut_off` after an unclean one (a kill, halt or power failure), and
+    None if unknown.
     """
     path = f"{directory}/{LAST_RUN}"
     previous_outcome = None

@@ -82,7 +82,7 @@ class LostState:
             with self._marker_lock:
                 self._losses += 1
                 mark_invalid(self._disk, self._directory, reason)
-        except OSError as error:  # a full disk; without the mark, only a restart right now would use the old state
+        except OSError as error:  # a full disk; without the marker, only an immediate restart would use the old state
             log.error("state.not_marked", error=error)
         self.on_lost()
         self._replica.discard_and_fetch_state()
@@ -94,11 +94,11 @@ class LostState:
         self.on_fetched()
 
     def _clean_up(self) -> None:
-        losses = self._losses
+        loss_count = self._losses
 
         def clean() -> None:
             with self._marker_lock:
-                if losses != self._losses:
+                if loss_count != self._losses:
                     return
                 try:
                     clear_invalid_marker(self._disk, self._directory)

@@ -1,5 +1,4 @@
-"""Opens the durable parts of a node (journal, page heaps, undo log and checkpoint) and the state machine that uses
-them.
+"""Opens a node's journal, page heaps, undo log and checkpoint, and the state machine that uses them.
 
 A corrupt state is set aside at startup. The node then replays its journal, or fetches another node's state.
 """
@@ -101,7 +100,7 @@ class NodeStorage:
     def __init__(
         self, config: NodeConfig, system: StorageSystem, pool: Pool | Executor, post: Post, *, owner: bytes = NO_OWNER
     ) -> None:
-        """`post` runs a call on the event loop, and `owner` is the incarnation of the data directory."""
+        """`post` runs a call on the event loop, and `owner` is the unique ID (incarnation) of the data directory."""
         directory = self._directory = posixpath.normpath(config.data)
         self._config = config
         self._system = system
@@ -134,9 +133,7 @@ class NodeStorage:
 
     @property
     def must_fetch(self) -> bool:
-        """Whether a snapshot transfer is needed, because the state is corrupt and the journal is too short to rebuild
-        it.
-        """
+        """Whether a snapshot transfer is needed, because the state is corrupt and the journal cannot rebuild it."""
         return self.damage is not None and self._is_journal_compacted
 
     @property
@@ -145,7 +142,7 @@ class NodeStorage:
         return self.journal.first_index > 1 or self.journal.base > 1
 
     def _open_state(self) -> None:
-        """Opens checkpoint, heaps and undo log. If they are damaged, sets them aside and begins with empty ones."""
+        """Opens checkpoint, heaps and undo log. If they are corrupt, sets them aside and begins with empty ones."""
         self.damage = lost_state.invalid_reason(self._disk, self._directory)
         if self.damage is None:
             try:
@@ -181,6 +178,7 @@ class NodeStorage:
             open_store=self._system.open_store,
             build=self._system.build,
         )
+        # The ballast is a file that reserves disk space for emergencies.
         self.journal.on_disk_full(self.stored.ballast.release_bytes)
         verify_heap_sample(self.heaps)
 

@@ -12,6 +12,9 @@ these gaps, the recorder *reconciles* each space, comparing its version with the
   gaps.
 - `_unreconciled` is empty: all gaps are known. Only then does a period advance the time up to which the archived
   versions are known to be current.
+
+`heads` is a table with one row of numeric metadata for each change (node/archive/records.py). *Unwritten* changes are
+in the undo log, but not yet in the archive.
 """
 
 from __future__ import annotations
@@ -41,7 +44,7 @@ from lastgood_server.node.writes.catalogue import is_receiving
 from lastgood_server.wal.checks import Corrupt
 from lastgood_server.wal.undo_log import Extent, UndoLog, UndoLogCursor
 
-PERIOD_SHARE: Final = 4  # a period also ends when its records exceed 1/4 of `undo_bytes_total`
+PERIOD_DIVISOR: Final = 4  # a period also ends when its records exceed 1/4 of `undo_bytes_total`
 PERIOD_BYTES_MAX: Final = 64 << 20
 # The most unarchived bytes that a search reads from the undo log: the period that is being written, and the next.
 UNWRITTEN_BYTES_MAX: Final = 2 * PERIOD_BYTES_MAX
@@ -92,9 +95,9 @@ def _copy_states(registry: Registry, uids: list[int]) -> tuple[list[int], dict[i
     return uids, copies
 
 
-def _records_by_block(gatherer: RecordCollector, uids: list[int], copies: Mapping[int, StateCopy]) -> list[Records]:
+def _records_by_block(collector: RecordCollector, uids: list[int], copies: Mapping[int, StateCopy]) -> list[Records]:
     """Returns the changes of these spaces in small parts, because the event loop rarely gets the GIL during a task."""
-    return [*split_into_blocks(gatherer.of(uids[0], uids[-1]), copies)]
+    return [*split_into_blocks(collector.of(uids[0], uids[-1]), copies)]
 
 
 class Recorder:
@@ -166,7 +169,7 @@ class Recorder:
             cursor.position = self._undo.tail
             self._adopt_current_registry()
             self._note_possible_gap()
-        period_bytes = min(self._registry.limits.undo_bytes_total // PERIOD_SHARE, PERIOD_BYTES_MAX)
+        period_bytes = min(self._registry.limits.undo_bytes_total // PERIOD_DIVISOR, PERIOD_BYTES_MAX)
         self._is_behind = lag_bytes > (period_bytes if budget.free_bytes > 0 else 0)
 
     def _adopt_current_registry(self) -> None:
@@ -183,9 +186,7 @@ class Recorder:
         self._reconcile_queue = []
 
     def discard_unwritten(self) -> None:
-        """Discards the unarchived changes, because the node's state is corrupt or has diverged from the other
-        members.
-        """
+        """Discards the unarchived changes, because the node's state is corrupt or has diverged."""
         self._invalid_registry = self._machine.registry
         if self._cursor is not None:
             self._cursor = self._undo.follow(self._undo.tail)
@@ -404,30 +405,31 @@ class Recorder:
         held_cursor = self._undo.follow(self._cursor.position)
         while first_uid < NO_UID and self._cursor is not None and registry is not self._invalid_registry:
             await self._thread.wait_until_readable()
-            gatherer = RecordCollector(first_uid)
-            reconciled_uids += await self._write_pass(registry, gatherer, held_cursor.position)
-            has_gap = has_gap or gatherer.has_gap
-            first_uid = gatherer.stop_uid
+            collector = RecordCollector(first_uid)
+            reconciled_uids += await self._write_pass(registry, collector, held_cursor.position)
+            has_gap = has_gap or collector.has_gap
+            first_uid = collector.stop_uid
         return reconciled_uids, has_gap
 
-    async def _write_pass(self, registry: Registry, gatherer: RecordCollector, position: int) -> list[int]:
-        """Archives the records of as many spaces as the gatherer can hold. Returns the uids that this has
-        reconciled.
+    async def _write_pass(self, registry: Registry, collector: RecordCollector, position: int) -> list[int]:
+        """Archives the records of as many spaces as the collector can hold.
+
+        Returns the uids that this has reconciled.
         """
-        position = await self._read(gatherer, position, self._run_on_thread)
-        uids = await self._run_on_thread(gatherer.uids)
+        position = await self._read(collector, position, self._run_on_thread)
+        uids = await self._run_on_thread(collector.uids)
         start = 0
         reconciled_uids: list[int] = []
-        while start < len(uids) and uids[start] < gatherer.stop_uid:
+        while start < len(uids) and uids[start] < collector.stop_uid:
             await self._thread.wait_until_readable()
             batch_uids, copies = _copy_states(registry, uids[start : start + SPACES_PER_BATCH])
             start += len(batch_uids)
             # The copies may include changes that were applied after the previous read.
-            position = await self._read(gatherer, position, self._run_on_thread)
-            if gatherer.has_gap:
+            position = await self._read(collector, position, self._run_on_thread)
+            if collector.has_gap:
                 self._note_possible_gap()
-            for records in await self._run_on_thread(partial(_records_by_block, gatherer, batch_uids, copies)):
-                add = partial(Runs.add, records=records, copies=copies, too_large=gatherer.too_large)
+            for records in await self._run_on_thread(partial(_records_by_block, collector, batch_uids, copies)):
+                add = partial(Runs.add, records=records, copies=copies, too_large=collector.too_large)
                 await self._run_and_list_gaps(partial(add, gapless_since_ms=self.gapless_since_ms))
             if self._unreconciled:  # the records of a space may all be from before a gap
                 newest = await self._run_on_thread(

@@ -43,7 +43,7 @@ def journal_missing(node: str, directory: str) -> FolderDamaged:
 
 
 def identity_damaged(node: str, directory: str, reason: str) -> FolderDamaged:
-    """Returns the error for a journal whose owner is unknown."""
+    """Returns the error for a journal that cannot be attributed to a node."""
     return FolderDamaged(
         f"{reason}. It says to which node and incarnation the journal in {directory} belongs; with it the right to "
         f"vote and to acknowledge is lost, so {node} does not start. The file never changes: any copy of this "
