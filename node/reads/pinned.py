@@ -33,9 +33,8 @@ from lastgood_server.node.writes.catalogue import unknown_space
 from lastgood_server.wal.checks import invariant
 
 STATE_BYTES_MAX: Final = 256 << 10  # up to this size, a backup treats a state as small
-DIGEST_ROW: Final = struct.Struct(
-    ">Q4096s"
-)  # leaf number, digests of its 256 pages (docs/internals/format.md, "digest rows")
+# A leaf number and the digests of its 256 pages (docs/internals/format.md, "digest rows").
+DIGEST_ROW: Final = struct.Struct(">Q4096s")
 invariant(DIGEST_ROW.size == 4104, "a digest row must match docs/internals/format.md", size=DIGEST_ROW.size)
 
 
