@@ -13,6 +13,7 @@ async def main(endpoints: str) -> None:
         room = await store.space("example-room", create=True)
         await room.write(0, b"players=3 score=17")
         snapshot = await room.snapshot(label="v2.3.0")
+        # `root` is a digest of the snapshot's content.
         print(f"snapshot {snapshot.id} of {snapshot.size} bytes, root {snapshot.root}")
 
         await room.write(0, b"players=3 score=\xff\xff")  # the hot update that went wrong
@@ -20,6 +21,7 @@ async def main(endpoints: str) -> None:
 
         rollback = await room.rollback("v2.3.0", reason="score is broken")
         print("after the rollback:", await room.read())
+        # `left_snapshot` holds the state that the rollback replaced, so that it can be undone.
         print(f"{rollback.pages_reverted} page reverted; what was left is kept as snapshot {rollback.left_snapshot}")
 
         async for record in room.wal():

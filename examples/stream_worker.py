@@ -11,12 +11,12 @@ from typing import Any
 import lastgood
 
 
-async def count(store: lastgood.Store, log: Path) -> None:
+async def run_worker(store: lastgood.Store, log: Path) -> None:
     space = await store.space(f"words-{log.stem}", create=True)
     await space.take_over()  # fences off the previous worker, which may still be running
     while True:
         try:
-            if (await space.info()).owner != space.owner:
+            if (await space.info()).owner != space.owner:  # `space.owner` is this handle's own ID
                 print(f"{log.stem}: another worker has taken over", flush=True)
                 return
             await count_from_offset(space, await space.load(default={"offset": 0, "words": {}}), log)
@@ -43,7 +43,7 @@ async def count_from_offset(space: lastgood.Space, state: dict[str, Any], log: P
 
 async def main(endpoints: str, *logs: str) -> None:
     async with lastgood.connect(endpoints) as store:
-        await asyncio.gather(*(count(store, Path(log)) for log in logs))
+        await asyncio.gather(*(run_worker(store, Path(log)) for log in logs))
 
 
 if __name__ == "__main__":

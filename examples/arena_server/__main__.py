@@ -26,7 +26,7 @@ from lastgood_server.tools.local import LocalCluster
 UPDATES: Final = {"v2": True, "v3": False, "v4": False, "v5": False, "v6": False}
 """The versions in the order of their deployment, and whether each is expected to succeed."""
 BASELINE_S: Final = 2.0
-TICKS_PER_TURN: Final = 10
+TICKS_PER_DIRECTION: Final = 10
 """The average number of ticks after which a player changes direction."""
 
 
@@ -59,13 +59,13 @@ class Swarm:
                         wait_s = now - (self.last_tick_at[number] or now)
                         self.longest_waits_s[number] = max(self.longest_waits_s[number], wait_s)
                         self.last_tick_at[number] = now
-                        if rng.random() < 1 / TICKS_PER_TURN:
+                        if rng.random() < 1 / TICKS_PER_DIRECTION:
                             await ws.send_json(rng.integers(-1, 2, 2).tolist())
             self.lost_connections += 1
             await asyncio.sleep(0.1)
 
     async def measure(self, version: str, report: dict[str, Any]) -> UpdateMeasurement:
-        """Returns the longest waits since the last call."""
+        """Waits for delayed ticks, then returns the longest waits since the last call and resets them."""
         await asyncio.sleep(0.5)
         longest_waits_s = self.longest_waits_s
         self.longest_waits_s = np.zeros(len(self.longest_waits_s))
@@ -78,6 +78,7 @@ async def run_updates(
     """Deploys each version while the players play. With `keep_open`, they then continue until it is cancelled.
 
     Returns the measurements, beginning with a baseline without an update, and the number of lost connections.
+    By default, the messages for `log` are discarded.
     """
     _, open_files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (open_files_max, open_files_max))  # each player needs a socket
@@ -105,10 +106,11 @@ async def run_updates(
 
 
 def format_table(measurements: list[UpdateMeasurement]) -> str:
+    """Formats one row per update. The column "play lost" is the game time that its rollback discarded."""
     lines = [f"{'update':8}{'outcome':10}{'why':12}{'play lost':>10}{'longest wait of a player: median':>34}{'p99':>8}"]
     for version, report, waits_ms in measurements:
         outcome = "kept" if report["live"] else "undone"
-        lost_play_s = 0.0 if report["live"] else report["ticks"] * 0.05  # a tick lasts 50 ms
+        lost_play_s = 0.0 if report["live"] else report["ticks"] * 0.05  # the rolled-back ticks, of 50 ms each
         p50, p99 = np.percentile(waits_ms, (50, 99))
         reason = report.get("reason") or "–"
         lines.append(f"{version:8}{outcome:10}{reason:12}{lost_play_s:8.1f} s{p50:31.0f} ms{p99:5.0f} ms")
@@ -123,7 +125,7 @@ def run_room(endpoints: list[str], directory: Path) -> Iterator[tuple[str, subpr
         try:
             url = process.stdout.readline().strip() if process.stdout else ""
             if not url:
-                raise RuntimeError("the room did not open")
+                raise RuntimeError("the room's service exited before it printed its URL")
             yield url, process
         finally:
             process.terminate()

@@ -1,7 +1,7 @@
 """Serves a game room: `python -m examples.arena_server.service --endpoints URL --folder DIR`.
 
-`Room.run` executes 20 ticks per second with `lastgood.hotswap.Host`, which keeps the state in an arena. The rest of
-this module handles HTTP and WebSocket connections.
+`Room.run` executes 20 ticks per second with `lastgood.hotswap.Host`, which keeps the state in a `lastgood.Arena`: a
+memory region that is saved incrementally. The rest of this module handles HTTP and WebSocket connections.
 """
 
 from __future__ import annotations
@@ -28,14 +28,15 @@ from examples.arena_server import world
 from lastgood import hotswap
 
 EXAMPLE_DIRECTORY: Final = Path(__file__).parent
-TICK_S: Final = 0.05
+TICK_INTERVAL_S: Final = 0.05
 LIMITS: Final = hotswap.Limits(probation_ticks=40, tick_s=0.25)
+"""A new version is on *probation* for 40 ticks. It is rolled back if one of them fails or exceeds `tick_s`."""
 SPECTATORS_MAX: Final = 32
 UNSENT_BYTES_MAX: Final = 16 * 1024
 CLIENT_ROW: Final = np.dtype([("tick", "<u4"), ("x", "<i2"), ("y", "<i2"), ("gold", "<i4")])
 """The form in which a player is sent to clients. An `x` of -1 marks an empty slot."""
 
-Step = Literal[-1, 0, 1]
+AxisDirection = Literal[-1, 0, 1]
 
 
 def frame_header(size: int) -> bytes:
@@ -56,7 +57,7 @@ class Room:
         """A copy of the current version's source, which is loaded after a restart."""
         self.players: dict[int, asyncio.Transport] = {}
         self.spectators: dict[int, asyncio.Transport] = {}
-        self.steps: world.Steps = {}
+        self.directions: world.Directions = {}
         self.events = deque[str](maxlen=12)
 
     async def run(self) -> None:
@@ -64,10 +65,12 @@ class Room:
         next_tick_at = time.monotonic()
         while True:
             await asyncio.sleep(next_tick_at - time.monotonic())
-            next_tick_at = max(next_tick_at, time.monotonic() - TICK_S) + TICK_S  # catches up by at most one tick
-            steps = self.steps
-            self.steps = {}
-            await self.host.tick(list(self.players), steps)
+            next_tick_at = (
+                max(next_tick_at, time.monotonic() - TICK_INTERVAL_S) + TICK_INTERVAL_S
+            )  # catches up by at most one tick
+            directions = self.directions
+            self.directions = {}
+            await self.host.tick(list(self.players), directions)
             self.broadcast_state()
 
     def broadcast_state(self) -> None:
@@ -103,7 +106,7 @@ class Room:
         clients[key] = transport
         try:
             async for message in ws:
-                self.steps[key] = msgspec.json.decode(message.data, type=tuple[Step, Step])
+                self.directions[key] = msgspec.json.decode(message.data, type=tuple[AxisDirection, AxisDirection])
         except (msgspec.MsgspecError, TypeError) as error:
             await ws.close(code=1008, message=str(error).encode()[:120])
         finally:
@@ -114,7 +117,7 @@ class Room:
     async def status(self, _request: web.Request) -> web.Response:
         versions = {path.stem: read_docstring(path) for path in VERSIONS.values()}
         state = {"version": self.host.version, "phase": self.host.phase, "players": len(self.players)}
-        undo_description = str(self.host.way_back or "")
+        undo_description = str(self.host.way_back or "")  # what `undo` would restore and discard
         return web.json_response({**state, "versions": versions, "back": undo_description, "events": list(self.events)})
 
     async def update(self, request: web.Request) -> web.Response:
@@ -124,7 +127,7 @@ class Room:
             raise web.HTTPNotFound(text=f"versions: {', '.join(VERSIONS)}")
         previous_version = self.host.version
         outcome = await self.host.swap(source)
-        if outcome.live:
+        if outcome.live:  # the new version is running
             persist_version(source, self.rules_path)
         text = f"{previous_version} → {outcome.version}"
         return self._record_and_respond(
@@ -196,6 +199,7 @@ async def serve(endpoints: str, folder: Path, port: int) -> None:
     async with lastgood.connect(endpoints) as store:
         space = await store.space("arena-server", create=True)
         with lastgood.Arena(space, world.SIZE, path=str(folder / "arena")) as arena:
+            # The host's `room` is the storage for its state.
             async with hotswap.Host(hotswap.load(rules_path), room=arena, limits=LIMITS) as host:
                 room = Room(host, rules_path)
                 app = web.Application(middlewares=[check_origin_and_report_errors])

@@ -1,6 +1,7 @@
 """The state of the room, as NumPy arrays over the memory of an arena, and the rules that all versions share.
 
-Players walk around and steal gold from each other. The arena holds the entire state of the game.
+Players walk around and steal gold from each other. The arena (`lastgood.Arena`) is a memory region that is saved
+incrementally. It holds the entire state of the game.
 """
 
 from __future__ import annotations
@@ -12,8 +13,8 @@ import numpy.typing as npt
 
 from lastgood.hotswap import BrokenRule
 
-Rows = npt.NDArray[Any]
-Steps = dict[int, tuple[int, int]]
+Array = npt.NDArray[Any]
+Directions = dict[int, tuple[int, int]]
 """New directions by player key. Each is -1, 0 or 1 along the x and y axes."""
 
 SLOTS: Final = 2048
@@ -42,12 +43,12 @@ PLAYERS_OFFSET: Final = 4096
 SIZE: Final = PLAYERS_OFFSET + SLOTS * PLAYER.itemsize
 
 
-def arrays(memory: memoryview) -> tuple[Rows, Rows]:
-    """Returns the header and the players' rows. Both write to `memory`."""
+def arrays(memory: memoryview) -> tuple[Array, Array]:
+    """Returns the header and the players' rows as writable views of `memory`."""
     return np.frombuffer(memory, HEADER, 1), np.frombuffer(memory, PLAYER, SLOTS, PLAYERS_OFFSET)
 
 
-def assign_slots(header: Rows, players: Rows, keys: list[int]) -> None:
+def assign_slots(header: Array, players: Array, keys: list[int]) -> None:
     """Assigns a row to each newly connected player, and frees the rows of players who have been offline too long."""
     is_connected = np.isin(players["key"], np.array(keys, np.uint64))
     players["away"] = np.where(is_connected, 0, players["away"] + 1)
@@ -65,9 +66,9 @@ def assign_slots(header: Rows, players: Rows, keys: list[int]) -> None:
     header["minted"] += INITIAL_GOLD * len(free_slots)
 
 
-def walk(players: Rows, steps: Steps) -> None:
-    """Moves each player in the direction that they last chose."""
-    for key, (dx, dy) in steps.items():
+def walk(players: Array, directions: Directions) -> None:
+    """Moves each player by 4 units per axis, in the direction that they last chose."""
+    for key, (dx, dy) in directions.items():
         is_this_player = players["key"] == key
         players["dx"][is_this_player] = dx
         players["dy"][is_this_player] = dy
@@ -75,7 +76,7 @@ def walk(players: Rows, steps: Steps) -> None:
         players[coordinate] = np.clip(players[coordinate] + 4 * players[direction], 0, WORLD_WIDTH - 1)
 
 
-def find_robberies(players: Rows) -> tuple[Rows, Rows]:
+def find_robberies(players: Array) -> tuple[Array, Array]:
     """Returns the slots of thieves and victims. Each player robs the next in the same cell, so none is robbed twice."""
     slots = np.flatnonzero((players["key"] != 0) & (players["away"] == 0))
     cells = players["x"][slots] // CELL_WIDTH * WORLD_WIDTH + players["y"][slots] // CELL_WIDTH
@@ -84,7 +85,7 @@ def find_robberies(players: Rows) -> tuple[Rows, Rows]:
     return slots[thief_indexes], slots[thief_indexes + 1]
 
 
-def rob(players: Rows, thieves: Rows, victims: Rows) -> None:
+def rob(players: Array, thieves: Array, victims: Array) -> None:
     """Moves a piece of gold from each victim that has one."""
     stolen_gold = np.minimum(players["gold"][victims], 1)
     players["gold"][victims] -= stolen_gold

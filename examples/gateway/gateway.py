@@ -1,4 +1,7 @@
-"""The gateway: sends each request for a cart to the version of the shop that serves it."""
+"""The gateway: sends each request for a cart to the version of the shop that serves it.
+
+The *route* (`lastgood.Route`) is a set of rules, stored in the cluster, that assigns each cart to one version.
+"""
 
 from __future__ import annotations
 

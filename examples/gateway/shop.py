@@ -1,4 +1,8 @@
-"""A shop with one cart per customer. Version v2 has a bug: it does not check whether the customer can pay."""
+"""A shop with one cart per customer. Version v2 has a bug: it does not check whether the customer can pay.
+
+Here, a *version* is a release of the shop's code. The *route* (`lastgood.Route`) is a set of rules, stored in the
+cluster, that assigns each cart to one version.
+"""
 
 from __future__ import annotations
 
@@ -23,16 +27,16 @@ class Shop:
     async def buy(self, request: web.Request) -> web.Response:
         name = request.match_info["cart"]
         route = await self._store.route("shop")  # cached after the first call
-        cart = self._carts.get(name) or await route.space(name, self.version)
-        if cart is None:
+        cart_space = self._carts.get(name) or await route.space(name, self.version)
+        if cart_space is None:
             return web.Response(status=MISDIRECTED)
-        self._carts[name] = cart
+        self._carts[name] = cart_space
         try:
-            state = await cart.change(self._add_item)
+            cart = await cart_space.change(self._add_item)
         except lastgood.StaleEpoch:  # the cart has moved to another version, or was rolled back
             self._carts.pop(name, None)
             return web.Response(status=MISDIRECTED)
-        return web.json_response(state)
+        return web.json_response(cart)
 
     def _add_item(self, cart: dict[str, int]) -> None:
         if self.version == "v1" and cart["money"] < PRICE:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from examples.arena_server import world
-from examples.arena_server.world import Steps
+from examples.arena_server.world import Directions
 
 VERSION = "v1"
 invariant = world.invariant
@@ -13,10 +13,10 @@ def new_state() -> bytes:
     return b""  # the arena is filled with zeros, which represent an empty room
 
 
-def tick(memory: memoryview, keys: list[int], steps: Steps) -> None:
+def tick(memory: memoryview, keys: list[int], directions: Directions) -> None:
     """Advances the game by one tick. `keys` identifies the connected players."""
     header, players = world.arrays(memory)
     world.assign_slots(header, players, keys)
-    world.walk(players, steps)
+    world.walk(players, directions)
     world.rob(players, *world.find_robberies(players))
     header["tick"] += 1

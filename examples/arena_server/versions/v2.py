@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from examples.arena_server import world
 from examples.arena_server.versions import v1
-from examples.arena_server.world import Steps
+from examples.arena_server.world import Directions
 
 VERSION = "v2"
 SHIELD_TICKS = 20
@@ -22,10 +22,10 @@ def migrate(memory: memoryview, from_version: str) -> memoryview:
     return memory
 
 
-def tick(memory: memoryview, keys: list[int], steps: Steps) -> None:
+def tick(memory: memoryview, keys: list[int], directions: Directions) -> None:
     header, players = world.arrays(memory)
     world.assign_slots(header, players, keys)
-    world.walk(players, steps)
+    world.walk(players, directions)
     thieves, victims = world.find_robberies(players)
     is_unshielded = players["shield"][victims] <= header["tick"]
     world.rob(players, thieves[is_unshielded], victims[is_unshielded])
