@@ -1,4 +1,8 @@
-"""Copies and compares pages between an arena's live memory and its frames, in chunks that bound temporary memory."""
+"""Copies and compares pages between an arena's live memory and its frames, in chunks that bound temporary memory.
+
+A *frame* stores one saved copy of a page, and a *table* maps the pages of a snapshot to their frames (see
+`history.py`).
+"""
 
 from __future__ import annotations
 

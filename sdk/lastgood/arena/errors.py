@@ -30,7 +30,7 @@ class ArenaDamaged(ArenaError):
 
 
 class NoSuchSnapshot(ArenaError):
-    """The snapshot never existed or has been dropped from the ring."""
+    """The snapshot never existed or has been dropped from the arena's ring of recent snapshots."""
 
 
 class LeaseRefused(ArenaError):

@@ -20,9 +20,8 @@ from typing import Final
 from lastgood.arena.errors import TrackingUnavailable
 
 _PERF_EVENT_OPEN: Final = {"x86_64": 298, "aarch64": 241}  # perf_event_open(2)
-_PERF_EVENT_ATTR: Final = struct.Struct(
-    "=IIQQQQQIIQ"
-)  # type size config period sample_type read_format flags, wakeup, …
+# type size config sample_period sample_type read_format flags wakeup_events bp_type bp_addr
+_PERF_EVENT_ATTR: Final = struct.Struct("=IIQQQQQIIQ")
 _SOFTWARE: Final = 1  # PERF_TYPE_SOFTWARE
 _MINOR_FAULTS: Final = 5  # PERF_COUNT_SW_PAGE_FAULTS_MIN
 _SAMPLE_ADDRESS: Final = 8  # PERF_SAMPLE_ADDR
@@ -41,7 +40,7 @@ _UNKNOWN_TOTAL: Final = -(1 << 60)  # makes the next count of new faults exceed 
 
 
 class FaultSampler:
-    """Samples the page faults of the thread that created it. Raises TrackingUnavailable if the kernel refuses."""
+    """Records each page fault of the thread that created it. Raises TrackingUnavailable if the kernel refuses."""
 
     def __init__(self) -> None:
         self._thread = get_ident()
@@ -108,8 +107,10 @@ def _open_perf_event(flags: int) -> int:
     if syscall_number is None:
         return -1
     flags |= _EXCLUDE_HYPERVISOR
+    # A sample period of 1 records every fault. The wakeup threshold is high because nothing polls the descriptor.
     attributes = _PERF_EVENT_ATTR.pack(
         _SOFTWARE, _PERF_EVENT_ATTR.size, _MINOR_FAULTS, 1, _SAMPLE_ADDRESS, 0, flags, 1 << 30, 0, 0
     )
+    # The arguments 0, -1 and -1 select this thread, any CPU and no event group.
     fd: int = ctypes.CDLL(None, use_errno=True).syscall(syscall_number, attributes, 0, -1, -1, _CLOSE_ON_EXEC)
     return fd

@@ -54,12 +54,12 @@ class History:
         self.ring = ring
         self.frames_max = frames_max
         self.table: Table = np.zeros(pages, dtype=np.uint32)
-        self.table_view = self.table.data  # faster than the array for a few numbers
+        self.table_view = self.table.data  # a memoryview accesses single elements faster than NumPy does
         self.snapshots: deque[LocalSnapshot] = deque()
         self.entries: deque[UndoEntry] = deque()
         """`entries[i]` leads from `snapshots[i + 1]` back to `snapshots[i]`."""
         self.before_image_count = 0
-        """Number of frames that belong to entries."""
+        """The number of frames that belong to undo entries."""
 
     def evict_to_fit(self, page_count: int, new_snapshots: int = 1) -> list[int]:
         """Drops the oldest snapshots until `new_snapshots` with `page_count` changed pages fit into the ring.

@@ -3,6 +3,9 @@
 Both *hold* (pin) a snapshot while they use it. The frames of a pinned snapshot are not reused, even if the snapshot
 leaves the ring. Snapshots and rollbacks are numbered in one sequence, and each page records the number of its last
 change.
+
+See `history.py` for frames, tables and the ring. The names of the public methods and their arguments are part of the
+released interface.
 """
 
 from __future__ import annotations
@@ -29,12 +32,12 @@ from lastgood.process.forks import fork_lock
 class PinnedSnapshot:
     """A snapshot that is pinned for a commit until `end_hold`, with the pages in which the cluster may differ from it.
 
-    `last_change` has the number of the last change of each of `pages`. `mark` is the number of the arena's newest
-    change when the snapshot was pinned.
+    `last_change` has the number of the last change of each of `pages`. `change_number` is the number of the arena's
+    newest change when the snapshot was pinned.
     """
 
     number: int
-    mark: int
+    change_number: int
     table: Table
     pages: npt.NDArray[np.int64]
     last_change: npt.NDArray[np.uint64]

@@ -4,6 +4,9 @@ A host runs one *game*: a version of the rules with its state. At most one swap 
 phases in `swap_machine.py`. The old version runs until the switch. The new one is then on *probation*, during which any
 failure restores the old version with its state as of the switch.
 
+The *rules* are the user's module, and a *tick* is one call of its `tick` function. The *room* is the space or arena
+that stores the state. The *switch* is the moment between two ticks at which the new version takes over.
+
 Invariants:
 
 - Calls on the running game never overlap, because each holds `_tick_lock`. A call that hangs keeps only a discarded
@@ -125,7 +128,7 @@ class BaseHost(ABC, Generic[G]):
         if isinstance(room, str):
             raise TypeError(f"{room!r} is a room name; pass the handle that store.space returns")
         self._limits = limits or Limits()
-        arena = room if hasattr(room, "memory") else None
+        arena = room if hasattr(room, "memory") else None  # avoids importing the arena classes, which need NumPy
         if arena is not None:
             from lastgood.hotswap.memory import MemoryCodec, MemorySync  # needs NumPy
 
@@ -514,7 +517,7 @@ class BaseHost(ABC, Generic[G]):
         async with self._save_lock, self._tick_lock:
             start_s = self._clock()
             swap.old_game = self._game
-            swap.switching = True
+            swap.has_switch_begun = True
             swap.switched_at = start_s
             swap.budget_s = self._limits.budget_s or self._timings.budget_s()
             try:
@@ -682,7 +685,7 @@ class BaseHost(ABC, Generic[G]):
 
     async def _confirm_room(self, swap: Swap, state_sync: StateSync) -> Any:
         """Saves the new version's state and confirms it. Returns its memento."""
-        update_handle = self._guard_context.window
+        update_handle = self._guard_context.window  # its `known` is the last known state of the update
         if not state_sync.has_timed_out(update_handle.known):
             try:
                 memento = await state_sync.save_candidate()

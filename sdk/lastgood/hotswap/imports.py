@@ -3,6 +3,8 @@
 A new version gets a private copy of a changed module if only rules use that module. If the rest of the program uses it
 too, it stays as it was loaded and is reported as stale.
 
+The *rules* are the module or package that a host swaps (see `loading.py`).
+
 Imports are read from the source, so those inside functions count too. Libraries are ignored.
 """
 

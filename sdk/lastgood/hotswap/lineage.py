@@ -1,5 +1,8 @@
 """Records the versions that have run a state, so that each migration runs once.
 
+A *version* is one release of the rules, which are the module that a host swaps. The *shape* of a state is the
+structure that a particular version expects. A *note* is metadata in the header of a saved state.
+
 This module owns the format of the note that a host saves with a state. See "Lineage" in docs/internals/format.md.
 """
 
@@ -32,7 +35,7 @@ class VersionIdentity(NamedTuple):
     """The name of the version, or "" if it only has an automatic number."""
     is_named_by_caller: bool
     """Whether the name was passed to `load`, rather than taken from `VERSION`."""
-    mark: bytes
+    migrate_digest: bytes
     """A digest of `VERSION`, `migrate`, and the functions and constants that `migrate` uses."""
     strings: frozenset[str]
     """The string literals in that code. They show which other versions `migrate` mentions."""
@@ -43,23 +46,23 @@ class VersionIdentity(NamedTuple):
 class Lineage(msgspec.Struct, frozen=True, array_like=True):
     """Records which code last ran a state, and which migrations the state has been through.
 
-    The short field names are those of the stored format. Release 0.6.0 reads and writes only the first four fields, and
+    The fields are stored by position. Release 0.6.0 reads and writes only the first four fields, and
     0.7.0 the first ten, so new fields must be appended.
     """
 
     format: int = FORMAT
-    by: str = ""
+    last_run: str = ""
     """The version that ran last."""
-    at: int = -1
-    """Position of `by` in `met`."""
-    met: tuple[tuple[bytes, bytes], ...] = ()
-    """The name digest and `VersionIdentity.mark` of each version that has run the state, oldest version first."""
+    last_run_position: int = -1
+    """The position of `last_run` in `versions`."""
+    versions: tuple[tuple[bytes, bytes], ...] = ()
+    """The name digest and `VersionIdentity.migrate_digest` of each version that has run the state, oldest first."""
     sources: bytes = b""
-    """The `VersionIdentity.sources` of `by`, which distinguishes builds that have the same name."""
+    """The `VersionIdentity.sources` of `last_run`, which distinguishes builds that have the same name."""
     shape: str = ""
-    """The version whose shape the state has. It is newer than `by` after a downgrade. Empty if it is unknown."""
-    migrated_at: int | None = None
-    """Position in `met` of the newest version that migrated the state. The versions before it expect an older shape.
+    """The version whose shape the state has. It is newer than `last_run` after a downgrade. Empty if unknown."""
+    migrated_position: int | None = None
+    """The position in `versions` of the newest one that migrated the state. Those before it expect an older shape.
     None in a lineage that release 0.6.0 saved."""
     migrated_by: str = ""
     """Name of that version; empty if it has none."""
@@ -76,14 +79,14 @@ class Lineage(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def is_downgraded(self) -> bool:
-        return self.migrated_at is not None and self.at < self.migrated_at
+        return self.migrated_position is not None and self.last_run_position < self.migrated_position
 
     @property
     def doubt_after_edit(self) -> str:
         """The value of `doubt` after another client has edited the state."""
         if self.doubt or not self.is_downgraded:
             return self.doubt
-        return f"another client edited the state while the older version {self.by:.40} had it"
+        return f"another client edited the state while the older version {self.last_run:.40} had it"
 
     def note_for(self, memento: Memento) -> bytes:
         """Returns the note to save with a state."""
@@ -103,7 +106,7 @@ class Lineage(msgspec.Struct, frozen=True, array_like=True):
             lineage = msgspec.msgpack.decode(note, type=cls)
         except msgspec.DecodeError as error:
             raise DamagedMemento(f"the version history of the state can't be read: {error}") from error
-        if lineage.format != FORMAT or not 0 <= lineage.at < len(lineage.met):
+        if lineage.format != FORMAT or not 0 <= lineage.last_run_position < len(lineage.versions):
             raise DamagedMemento(f"the version history has format {lineage.format}; this library reads format {FORMAT}")
         return lineage
 
@@ -111,20 +114,22 @@ class Lineage(msgspec.Struct, frozen=True, array_like=True):
         return msgspec.msgpack.encode(self)
 
     def position_of(self, identity: VersionIdentity) -> int | None:
-        """Returns the position of a version in `met`, or None if it has never run the state."""
-        for position, (name_digest, mark) in enumerate(self.met):
+        """Returns the position of a version in `versions`, or None if it has never run the state."""
+        for position, (name_digest, migrate_digest) in enumerate(self.versions):
             has_same_name = name_digest == digest(identity.name)
-            matches_by_mark = mark == identity.mark and (has_same_name or not identity.is_named_by_caller)
-            matches_by_name = has_same_name and not mark  # a version that saved without a lineage has no mark
-            if matches_by_mark or matches_by_name:
+            matches_by_code = migrate_digest == identity.migrate_digest and (
+                has_same_name or not identity.is_named_by_caller
+            )
+            matches_by_name = has_same_name and not migrate_digest  # it saved the state without a lineage
+            if matches_by_code or matches_by_name:
                 return position
         return None
 
     def was_last_run_by(self, identity: VersionIdentity) -> bool:
         """Returns whether the version that last ran the state has this name."""
-        if not identity.name or not self.met:
+        if not identity.name or not self.versions:
             return False
-        name_digest, _ = self.met[self.at]
+        name_digest, _ = self.versions[self.last_run_position]
         return name_digest == digest(identity.name)
 
 

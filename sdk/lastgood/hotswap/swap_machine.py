@@ -6,6 +6,8 @@ A failure in any phase before `live` leads to `rolled_back`. Those two phases ar
 
 The new version runs exactly in the phases `probation`, `confirming` and `live`. The machine returns `Step.INSTALL` when
 it enters `probation`, and `Step.RESTORE` if the swap fails after that.
+
+During the *probation*, the first ticks of the new version are monitored, and any failure restores the old version.
 """
 
 from __future__ import annotations

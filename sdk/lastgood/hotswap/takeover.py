@@ -2,9 +2,10 @@
 
 `plan_takeover` is a pure function of the state's lineage, so swaps, starts and rollbacks all decide in the same way.
 
-`Lineage.met` lists the versions that have run the state, oldest first, and `Lineage.at` is the index of the one that
-ran last, whose name is `Lineage.by`. In this module, `position` is the index of the incoming version, or None if it is
-not listed. A version is *behind* if it is older than the last migration of the state.
+The *lineage* (see `lineage.py`) lists the versions of the user's code that have run the state, oldest first. In this
+module, `position` is the index of the incoming version in that list, or None if it is not listed. A version is *behind*
+if it is older than the last migration of the state. The *shape* of a state is the structure that a version expects, and
+a *doubt* is a reason why the recorded shape may be wrong.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from msgspec.structs import replace
 from lastgood.hotswap.lineage import NAME_CHARS_MAX, VERSIONS_MAX, Lineage, VersionIdentity, digest
 
 NUMBERED_NAME: Final = re.compile(r"(?P<prefix>\D*)(?P<numbers>\d{1,18}(?:[._-]\d{1,18})*)")
-REPLACES_MAX: Final = 32
+REPLACES_MAX: Final = 32  # the number of digests in `Lineage.replaces`
 REPLACES_DIGEST_BYTES: Final = 4
 
 
@@ -74,12 +75,13 @@ class Attempt(NamedTuple):
         if origin is None or origin.certain:
             action = "was skipped" if origin is None else f"ran with from_version {origin.from_version!r}"
             warning = (
-                f"{self.lineage.by} may have repeated or missed a migration: migrate {action}, but {self.doubt}; "
+                f"{self.lineage.last_run} may have repeated or missed a migration: migrate {action}, but {self.doubt}; "
                 "check the state, and declare future migrations with hotswap.Migrations"
             )
             return warning if self.doubt else None
         return (
-            f"{self.lineage.by} may have repeated a migration: migrate ran with from_version {origin.from_version!r}, "
+            f"{self.lineage.last_run} may have repeated a migration: "
+            f"migrate ran with from_version {origin.from_version!r}, "
             f"but the state was migrated by {origin.newest or 'a newer version'} before {origin.last_run} ran it; "
             "check the state, and use the `origin` parameter of migrate to handle this case"
         )
@@ -99,7 +101,7 @@ def plan_takeover(saved: Lineage, incoming: IncomingVersion) -> list[Attempt]:
         return attempts
     # A version that merely reloads its own state neither runs nor skips a migration.
     return [
-        attempt if position == saved.at and attempt.origin is None else _with_doubt_reported(attempt)
+        attempt if position == saved.last_run_position and attempt.origin is None else _with_doubt_reported(attempt)
         for attempt in attempts
     ]
 
@@ -107,16 +109,18 @@ def plan_takeover(saved: Lineage, incoming: IncomingVersion) -> list[Attempt]:
 def _with_doubt_reported(attempt: Attempt) -> Attempt:
     """Reports the doubt. It stays in the lineage while older code has the state, because newer code will follow."""
     origin, lineage, if_altered, _ = attempt
-    remaining = lineage.doubt if lineage.is_downgraded else ""
-    return Attempt(origin, replace(lineage, doubt=remaining), replace(if_altered, doubt=remaining), lineage.doubt)
+    remaining_doubt = lineage.doubt if lineage.is_downgraded else ""
+    return Attempt(
+        origin, replace(lineage, doubt=remaining_doubt), replace(if_altered, doubt=remaining_doubt), lineage.doubt
+    )
 
 
 def _list_attempts(saved: Lineage, incoming: IncomingVersion, position: int | None) -> list[Attempt]:
     mentioned_names = incoming.identity.strings
     is_behind = _is_behind(saved, incoming, position)
     newest = saved.shape or None
-    from_last_run = Origin(saved.by, saved.by, newest)
-    from_shape = from_last_run if saved.is_mixed else Origin(saved.shape, saved.by, newest)
+    from_last_run = Origin(saved.last_run, saved.last_run, newest)
+    from_shape = from_last_run if saved.is_mixed else Origin(saved.shape, saved.last_run, newest)
 
     def attempt_keeping_shape(origin: Origin | None) -> Attempt:
         new_lineage = _record_older_version(saved, incoming, position)
@@ -127,7 +131,9 @@ def _list_attempts(saved: Lineage, incoming: IncomingVersion, position: int | No
         new_lineage = _record_migration(saved, incoming, position)
         if is_behind and not origin.certain:  # the newer migrations may still be in effect
             newer_migration = {"shape": saved.shape, "migrated_by": saved.migrated_by, "replaces": saved.replaces}
-            new_lineage = replace(new_lineage, **newer_migration, migrated_at=len(new_lineage.met), is_mixed=True)
+            new_lineage = replace(
+                new_lineage, **newer_migration, migrated_position=len(new_lineage.versions), is_mixed=True
+            )
         return Attempt(origin, new_lineage, new_lineage)
 
     if is_behind is False:
@@ -142,19 +148,19 @@ def _list_attempts(saved: Lineage, incoming: IncomingVersion, position: int | No
             return [attempt_keeping_shape(from_shape)]
         return [attempt_migration(origin) for origin in dict.fromkeys([from_shape, from_last_run])]
     # The version has run this state before. Only a `migrate` that names a newer version can convert back from it.
-    is_downgrade = position != saved.at and (is_behind or position < saved.at)
+    is_downgrade = position != saved.last_run_position and (is_behind or position < saved.last_run_position)
     if is_downgrade and from_shape.from_version in mentioned_names:
         return [attempt_migration(from_shape)]
-    if position < saved.at and saved.by in mentioned_names:
+    if position < saved.last_run_position and saved.last_run in mentioned_names:
         return [attempt_migration(from_last_run)]
-    if position > saved.at and incoming.has_newer_fields and from_shape == from_last_run:
+    if position > saved.last_run_position and incoming.has_newer_fields and from_shape == from_last_run:
         return [attempt_migration(from_last_run)]
     return [without_migrate, attempt_migration(from_shape if is_behind else from_last_run)]
 
 
 def first_lineage(incoming: IncomingVersion) -> Lineage:
     """Returns the lineage of a state that this version has created."""
-    return _record_matching_version(Lineage(migrated_at=-1), incoming, None)
+    return _record_matching_version(Lineage(migrated_position=-1), incoming, None)
 
 
 def unrecorded_lineage(saved_by: str, *, is_name: bool) -> Lineage:
@@ -162,35 +168,35 @@ def unrecorded_lineage(saved_by: str, *, is_name: bool) -> Lineage:
 
     `is_name` is true if `saved_by` names a version of the rules, and false if it is the version of a codec.
     """
-    return Lineage(by=saved_by, at=0, met=((digest(saved_by) if is_name else b"", b""),))
+    return Lineage(last_run=saved_by, last_run_position=0, versions=((digest(saved_by) if is_name else b"", b""),))
 
 
 def _fill_missing_fields(saved: Lineage) -> Lineage:
     """Fills in what earlier releases did not record. Any of the versions may have migrated the state."""
-    if saved.migrated_at is not None:
+    if saved.migrated_position is not None:
         return saved
-    last_position = len(saved.met) - 1
-    if saved.at < last_position:
-        return replace(saved, migrated_at=last_position, is_mixed=True)
-    name_digest, _ = saved.met[last_position]
-    name = saved.by if name_digest == digest(saved.by) else ""
-    return replace(saved, shape=saved.by, migrated_at=last_position, migrated_by=name)
+    last_position = len(saved.versions) - 1
+    if saved.last_run_position < last_position:
+        return replace(saved, migrated_position=last_position, is_mixed=True)
+    name_digest, _ = saved.versions[last_position]
+    name = saved.last_run if name_digest == digest(saved.last_run) else ""
+    return replace(saved, shape=saved.last_run, migrated_position=last_position, migrated_by=name)
 
 
 def _is_behind(saved: Lineage, incoming: IncomingVersion, position: int | None) -> bool | None:
     """Returns whether a version is older than the last migration of the state. Returns None if that is unknown."""
-    migrated_at = _migrated_at(saved)
+    migrated_position = _migrated_position(saved)
     if position is not None:
-        return position < migrated_at
+        return position < migrated_position
     if (is_older := _is_older(saved, incoming)) is not None:
         return is_older
     # After a downgrade, a version without `migrate` may be a fix of either the older or the newer version.
-    return None if saved.at < migrated_at and not incoming.has_migrate else False
+    return None if saved.last_run_position < migrated_position and not incoming.has_migrate else False
 
 
 def _is_older(saved: Lineage, incoming: IncomingVersion) -> bool | None:
     """Orders a version that has never run the state against its last migration. Returns None if nothing decides."""
-    if _migrated_at(saved) < 0 and not saved.migrated_by:
+    if _migrated_position(saved) < 0 and not saved.migrated_by:
         return False
     name = incoming.identity.name
     is_mentioned_by_migration = name != saved.migrated_by and _short_digest(name) in saved.replaces
@@ -205,10 +211,10 @@ def _is_older(saved: Lineage, incoming: IncomingVersion) -> bool | None:
 
 def _is_unordered(saved: Lineage, incoming: IncomingVersion) -> bool:
     """Returns whether the host can only guess that a version is newer than the last migration of the state."""
-    migrated_at = _migrated_at(saved)
-    if 0 <= migrated_at < len(saved.met):
-        _, mark = saved.met[migrated_at]
-        if not mark:  # no `migrate` is known to have run
+    migrated_position = _migrated_position(saved)
+    if 0 <= migrated_position < len(saved.versions):
+        _, migrate_digest = saved.versions[migrated_position]
+        if not migrate_digest:  # no `migrate` is known to have run
             return False
     knows_migration = bool(saved.migrated_by) and saved.migrated_by in {
         incoming.identity.name,
@@ -220,24 +226,24 @@ def _is_unordered(saved: Lineage, incoming: IncomingVersion) -> bool:
 def _record_older_version(saved: Lineage, incoming: IncomingVersion, position: int | None) -> Lineage:
     """Records an older version that leaves the shape of the state as it is."""
     if position is None:
-        position = max(0, _migrated_at(saved))
-        versions = (*saved.met[:position], _lineage_entry(incoming), *saved.met[position:])
-        saved = replace(saved, met=versions, migrated_at=position + 1)
+        position = max(0, _migrated_position(saved))
+        versions = (*saved.versions[:position], _lineage_entry(incoming), *saved.versions[position:])
+        saved = replace(saved, versions=versions, migrated_position=position + 1)
     return _record_last_run(saved, incoming, position)
 
 
 def _record_matching_version(saved: Lineage, incoming: IncomingVersion, position: int | None) -> Lineage:
     """Records a version that expects the shape that the state has."""
     if position is None:
-        position = len(saved.met)
-        saved = replace(saved, met=(*saved.met, _lineage_entry(incoming)))
+        position = len(saved.versions)
+        saved = replace(saved, versions=(*saved.versions, _lineage_entry(incoming)))
         if incoming.has_migrate:
             # Numbered versions are ordered by their numbers, so no digests need to be stored for them.
             is_numbered = NUMBERED_NAME.fullmatch(incoming.identity.name)
             strings = () if is_numbered else sorted(incoming.identity.strings - {""}, key=_by_length)
             replaces = tuple(map(_short_digest, strings[:REPLACES_MAX]))
             name = incoming.identity.name[:NAME_CHARS_MAX]
-            saved = replace(saved, migrated_at=position, migrated_by=name, replaces=replaces)
+            saved = replace(saved, migrated_position=position, migrated_by=name, replaces=replaces)
     return _record_last_run(replace(saved, shape=incoming.version[:NAME_CHARS_MAX], is_mixed=False), incoming, position)
 
 
@@ -245,34 +251,41 @@ def _record_migration(saved: Lineage, incoming: IncomingVersion, position: int |
     """Records a migration. If it leads back to an earlier shape, the migrations after that shape are due again."""
     name = incoming.identity.name
     same_name_positions = (
-        index for index, (name_digest, _) in enumerate(saved.met) if name and name_digest == digest(name)
+        index for index, (name_digest, _) in enumerate(saved.versions) if name and name_digest == digest(name)
     )
-    earlier_versions = saved.met[: next(same_name_positions, position)]
-    return _record_matching_version(replace(saved, met=earlier_versions), incoming, None)
+    earlier_versions = saved.versions[: next(same_name_positions, position)]
+    return _record_matching_version(replace(saved, versions=earlier_versions), incoming, None)
 
 
 def _record_last_run(lineage: Lineage, incoming: IncomingVersion, position: int) -> Lineage:
     """Records that the version at `position` now runs the state, and evicts the oldest one if the list is too long."""
-    versions = lineage.met
-    migrated_at = _migrated_at(lineage)
+    versions = lineage.versions
+    migrated_position = _migrated_position(lineage)
     if len(versions) > VERSIONS_MAX:
         evicted_position = 1 if position == 0 else 0  # the running version must stay in the list
         versions = versions[:evicted_position] + versions[evicted_position + 1 :]
         if position > evicted_position:
             position -= 1
-        if migrated_at > evicted_position:
-            migrated_at -= 1
+        if migrated_position > evicted_position:
+            migrated_position -= 1
     name = incoming.version[:NAME_CHARS_MAX]
     sources = incoming.identity.sources
-    return replace(lineage, by=name, at=position, met=versions, sources=sources, migrated_at=migrated_at)
+    return replace(
+        lineage,
+        last_run=name,
+        last_run_position=position,
+        versions=versions,
+        sources=sources,
+        migrated_position=migrated_position,
+    )
 
 
-def _migrated_at(lineage: Lineage) -> int:
-    return -1 if lineage.migrated_at is None else lineage.migrated_at
+def _migrated_position(lineage: Lineage) -> int:
+    return -1 if lineage.migrated_position is None else lineage.migrated_position
 
 
 def _lineage_entry(incoming: IncomingVersion) -> tuple[bytes, bytes]:
-    return digest(incoming.identity.name), incoming.identity.mark
+    return digest(incoming.identity.name), incoming.identity.migrate_digest
 
 
 def _short_digest(text: str) -> bytes:

@@ -1,4 +1,4 @@
-"""Measures the duration of ticks.
+"""Measures the duration of ticks, which are the calls of a hosted module's `tick` function.
 
 Speed is judged over many ticks, because a single slow one may be caused by the garbage collector or the machine.
 """

@@ -3,6 +3,9 @@
 Dataclasses and Structs are saved as msgpack maps of their fields, plain values as described in `plain.py`, and a NumPy
 array as a map of its dtype, shape and bytes. A program that changes its classes often, or must exclude fields, should
 use a versioned codec instead.
+
+A *memento* is a serialized state with its schema and checksum (see `frame.py`). Protobuf classes are recognized by
+their attribute `DESCRIPTOR`.
 """
 
 from __future__ import annotations

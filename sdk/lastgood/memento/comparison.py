@@ -15,10 +15,10 @@ from typing import Any, Final
 import msgspec
 
 ColumnPair = tuple[list[Any], list[Any]]
-CONTAINERS: Final = (list, tuple, dict, set, frozenset)
+CONTAINER_TYPES: Final = (list, tuple, dict, set, frozenset)
 DEPTH_MAX: Final = 500
 """The nesting limit. A deeper state could be saved, but might fail to load from within a deep call stack."""
-EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+UNIX_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 def are_identical(saved: Any, loaded: Any) -> bool:
@@ -36,7 +36,7 @@ def are_identical(saved: Any, loaded: Any) -> bool:
         if groups is None:
             return False
         for cls, saved_values, loaded_values in groups:
-            if cls in CONTAINERS and list(map(len, saved_values)) != list(map(len, loaded_values)):
+            if cls in CONTAINER_TYPES and list(map(len, saved_values)) != list(map(len, loaded_values)):
                 return False
             child_pairs = list(_child_columns(cls, saved_values, loaded_values))
             if not child_pairs and saved_values != loaded_values:
@@ -102,7 +102,7 @@ def instant_key(value: datetime | time) -> timedelta | str:
     occurrences, and across zones it equates neither with anything.
     """
     if isinstance(value, datetime) and value.utcoffset() is not None:
-        return value - EPOCH
+        return value - UNIX_EPOCH
     return f"{value.isoformat()} {value.fold} {value.tzinfo is None}"
 
 

@@ -1,4 +1,9 @@
-"""Copies a state within a process, and preserves what a memento loses: shared references and excluded fields."""
+"""Copies a state within a process, and preserves what serialization loses: shared references and excluded fields.
+
+A hot swap (`lastgood.hotswap`) replaces the *old code* of a running service, and gives the new code a serialized and
+decoded copy of the state. *Excluded fields* are those that the codec does not save, such as sockets. They are *carried*
+over from the original. An object is *shared* if one state refers to it more than once.
+"""
 
 from __future__ import annotations
 
@@ -17,9 +22,9 @@ from lastgood.memento.mirrors import fields_of, has_fields
 from lastgood.memento.structs import Codec
 
 SCALAR_TYPES: Final = frozenset({NoneType, bool, int, float, str, bytes})
-COLLECTION_TYPES: Final = frozenset({list, tuple, set})
-CONTAINERS: Final = COLLECTION_TYPES | {dict, bytearray}
-SEARCHED_CONTAINERS: Final = (dict, list, tuple, set, deque)
+REBUILDABLE_TYPES: Final = frozenset({list, tuple, set})  # `cls(items)` creates these
+STATE_CONTAINER_TYPES: Final = REBUILDABLE_TYPES | {dict, bytearray}  # traversed within a state
+EXCLUDED_CONTAINER_TYPES: Final = (dict, list, tuple, set, deque)  # searched within excluded fields
 REFERENCE_DEPTH_MAX: Final = 4  # how deeply an excluded field is searched for references to saved objects
 
 
@@ -27,17 +32,17 @@ def excluded_by(codec: Codec[Any]) -> Collection[str]:
     return getattr(codec, "_excluded", ())
 
 
-def shared_object_ids(state: Any, *, is_simple: bool = False) -> set[int]:
+def shared_object_ids(state: Any, *, is_plain_data: bool = False) -> set[int]:
     """Returns the IDs of the mutable objects that a state refers to more than once.
 
-    `is_simple` promises that the state has only dicts, lists and scalars. A dict that the garbage collector does not
-    track then contains only scalars, and can be skipped.
+    `is_plain_data` promises that the state has only dicts, lists and scalars. A dict that the garbage collector does
+    not track then contains only scalars, and can be skipped.
     """
-    _, shared_ids = _walk_containers(state, is_simple)
+    _, shared_ids = _walk_containers(state, is_plain_data)
     return shared_ids
 
 
-def _walk_containers(state: Any, is_simple: bool = False) -> tuple[list[Any], set[int]]:
+def _walk_containers(state: Any, is_plain_data: bool = False) -> tuple[list[Any], set[int]]:
     """Returns the containers and objects of a state, and the IDs of the shared ones.
 
     For speed, each iteration processes a whole layer: all values with the same nesting depth.
@@ -48,7 +53,7 @@ def _walk_containers(state: Any, is_simple: bool = False) -> tuple[list[Any], se
     layer = [state]
     while layer:
         layer_types = set(map(type, layer))
-        container_types = {cls for cls in layer_types if cls in CONTAINERS or has_fields(cls)}
+        container_types = {cls for cls in layer_types if cls in STATE_CONTAINER_TYPES or has_fields(cls)}
         if not container_types:
             break
         if container_types != layer_types:
@@ -64,12 +69,12 @@ def _walk_containers(state: Any, is_simple: bool = False) -> tuple[list[Any], se
             layer = list({id(value): value for value in layer if id(value) not in visited_ids}.values())
         visited_ids |= layer_ids
         containers += layer + tuples
-        parents = filter(is_tracked, layer) if is_simple else layer
+        parents = filter(is_tracked, layer) if is_plain_data else layer
         layer = get_referents(*parents, *tuples)
     return containers, shared_ids
 
 
-class Copier:
+class ReferenceRestorer:
     """Restores shared references and excluded fields in one copy of a state.
 
     The copy was packed by `source_codec` and unpacked by `codec`. In all methods, `old` is a part of the original
@@ -86,7 +91,7 @@ class Copier:
         self._fields: dict[type, dict[str, Any]] = {}
         self._excluded_fields: list[tuple[str, Any, Any]] = []  # "Class.field", original value, owner in the copy
         self._carried_values: list[tuple[str, Any]] = []
-        self.reset_fields: set[str] = set()
+        self.names_of_reset_fields: set[str] = set()
         """Excluded fields that are not carried, because their objects belong to the old code and the old state."""
 
     def _fields_by_name(self, cls: type) -> dict[str, Any]:
@@ -95,14 +100,14 @@ class Copier:
             self._fields[cls] = {field.name: field for field in fields_of(cls)} if has_fields(cls) else {}
         return self._fields[cls]
 
-    def complete(self, old: Any, new: Any, replaced_module: str | None, *, is_simple: bool = False) -> Any:
+    def restore(self, old: Any, new: Any, replaced_module: str | None, *, is_plain_data: bool = False) -> Any:
         """Returns `new` with the shared references and excluded fields of `old`.
 
         `replaced_module` names the module of the old code. If it is None, excluded fields are not carried over.
         """
         carries_fields = replaced_module is not None and bool(self._excluded)
-        shared_ids = set() if carries_fields else shared_object_ids(old, is_simple=is_simple)
-        self._shared_ids = shared_ids if is_simple else None
+        shared_ids = set() if carries_fields else shared_object_ids(old, is_plain_data=is_plain_data)
+        self._shared_ids = shared_ids if is_plain_data else None
         if carries_fields or shared_ids:
             new = self.restore_sharing(old, new)
         if replaced_module is not None:
@@ -110,7 +115,10 @@ class Copier:
         return new
 
     def restore_sharing(self, old: Any, new: Any) -> Any:
-        """Returns `new`, changed so that all references to one original object lead to the same copy."""
+        """Returns `new`, changed so that all references to one original object lead to the same copy.
+
+        It also collects the excluded fields for `_carry_excluded_fields`.
+        """
         if id(old) in self._copies_by_id:
             first_copy = self._copies_by_id[id(old)]
             return first_copy if type(first_copy) is type(new) else new
@@ -152,8 +160,11 @@ class Copier:
     def _carry_excluded_fields(self, replaced_module: str) -> None:
         """Assigns the original values of the excluded fields to the copy.
 
-        The copy keeps its own value if its class has just computed one, or if the original value was defined by
-        `replaced_module`.
+        There are three exceptions, in which the copy keeps its own value:
+
+        - Its own value is not None, and the original was defined by `replaced_module`, so it would run old code.
+        - Its own value is neither empty nor the default, so its class has just computed it.
+        - The original was defined by `replaced_module` and refers to the old state. The field is reported as reset.
         """
         new_ids_by_old = {
             old_id: id(new)
@@ -176,7 +187,7 @@ class Copier:
                 if has_content and own_value is not self._fields_by_name(type(owner))[name].default:
                     continue
             if is_from_old_code and id(value) not in old_ids and _refers_to_any(value, old_ids):
-                self.reset_fields.add(qualified_name)
+                self.names_of_reset_fields.add(qualified_name)
                 continue
             value = self._redirect_to_copies(value, REFERENCE_DEPTH_MAX)
             set_field(owner, name, value)
@@ -186,7 +197,7 @@ class Copier:
     def _redirect_to_copies(self, value: Any, remaining_depth: int) -> Any:
         """Returns the value itself, or, if it refers to objects of the state, one that refers to their copies."""
         cls = type(value)
-        is_container = cls in COLLECTION_TYPES or cls is deque or isinstance(value, dict)
+        is_container = cls in REBUILDABLE_TYPES or cls is deque or isinstance(value, dict)
         if id(value) in self._copies_by_id or not remaining_depth or not is_container:
             return self._copies_by_id.get(id(value), value)
         old_items = list(value.values() if isinstance(value, dict) else value)
@@ -202,8 +213,8 @@ class Copier:
         self._copies_by_id[id(value)] = new_container
         return new_container
 
-    def missing_in(self, state: Any) -> list[str]:
-        """Returns the carried fields whose values a state lacks."""
+    def lost_field_names(self, state: Any) -> list[str]:
+        """Returns the names of the carried fields whose values are no longer reachable from `state`."""
         if not self._carried_values:
             return []
         containers, _ = _walk_containers(state)
@@ -218,12 +229,12 @@ def _refers_to_any(value: Any, ids: set[int]) -> bool:
         layer = get_referents(*layer)
         if not ids.isdisjoint(map(id, layer)):
             return True
-        layer = [item for item in layer if isinstance(item, SEARCHED_CONTAINERS)]
+        layer = [item for item in layer if isinstance(item, EXCLUDED_CONTAINER_TYPES)]
     return False
 
 
 def clone_state(state: Any, codec: Codec[Any]) -> Any:
-    """Copies a state that can't be packed. Excluded fields, and values that can't be copied, are shared."""
+    """Copies a state that cannot be packed. The copy refers to the original excluded and uncopyable values."""
     excluded_names = excluded_by(codec)
     memo = dict[int, Any]()  # `deepcopy` shares an object that is mapped to itself
     containers, _ = _walk_containers(state)
@@ -235,7 +246,11 @@ def clone_state(state: Any, codec: Codec[Any]) -> Any:
                 if not has_fields(type(value)):
                     memo[id(value)] = value
         for child in get_referents(container):
-            if type(child) not in SCALAR_TYPES and type(child) not in CONTAINERS and not has_fields(type(child)):
+            if (
+                type(child) not in SCALAR_TYPES
+                and type(child) not in STATE_CONTAINER_TYPES
+                and not has_fields(type(child))
+            ):
                 try:
                     copy.deepcopy(child, memo)
                 except (TypeError, copy.Error):

@@ -4,6 +4,7 @@ When msgspec decodes an object that lacks a field, it relies on the class attrib
 that field when it encodes the object. The saved object would then silently follow every change of the default.
 
 A `node` is msgspec's description of a type, and a `column` is a list of values that have that declared type.
+A `step` is the path suffix that leads to a child, such as `.name` or `[]`.
 """
 
 from __future__ import annotations

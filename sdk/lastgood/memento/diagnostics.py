@@ -158,7 +158,7 @@ def _deepest_path(root: Any, name: str) -> str:
     return path
 
 
-def find_not_finite(root: Any, name: str) -> str | None:
+def find_non_finite(root: Any, name: str) -> str | None:
     """Returns the path of a float that JSON cannot represent, or None if there is none."""
     return _find_path(root, name, lambda value: isinstance(value, float) and not math.isfinite(value))
 

@@ -1,7 +1,7 @@
 """Defines the memento, an immutable and opaque saved state, and its errors.
 
 This module owns the format that format.md describes under "Memento". A serialized memento, or *frame*, consists of
-a *head* (the fixed header and the schema name) and a payload, which only its codec understands. The golden file is
+a header (the fixed fields and the schema name) and a payload, which only its codec understands. The golden file is
 tests/golden/sdk/memento.bin.
 """
 
@@ -18,8 +18,8 @@ from msgspec.structs import force_setattr
 
 from lastgood.errors import LastgoodError
 
-# magic format codec name_bytes version reads_from payload_bytes fingerprint payload_crc head_crc
-HEAD: Final = Struct(">4sBBHIIQ16sII")
+# magic format codec name_bytes version reads_from payload_bytes fingerprint payload_crc header_crc
+FIXED_HEADER: Final = Struct(">4sBBHIIQ16sII")
 MAGIC: Final = b"LGMM"
 FORMAT: Final = 1
 HEAD_BYTES: Final = 48
@@ -28,12 +28,12 @@ NAME_BYTES_MAX: Final = 128
 VERSION_MAX: Final = 0xFFFF_FFFF
 MEMENTO_BYTES_MAX: Final = 64 * 1024 * 1024 - 4096
 """The largest memento that fits into one transaction together with a label."""
-_HEAD_CRC_OFFSET: Final = HEAD_BYTES - 4
+_HEADER_CRC_OFFSET: Final = HEAD_BYTES - 4
 
 Crc32: TypeAlias = Callable[..., int]  # a function that is compatible with `zlib.crc32`
 
-if HEAD.size != HEAD_BYTES:
-    raise RuntimeError("docs/internals/format.md: a memento's header has 48 bytes")
+if FIXED_HEADER.size != HEAD_BYTES:
+    raise RuntimeError("the fixed header of a memento must have 48 bytes, as in docs/internals/format.md")
 
 
 class Kind(IntEnum):
@@ -91,19 +91,19 @@ class Memento(msgspec.Struct, frozen=True, kw_only=True):
         """Decodes a memento. Bytes after its end are ignored. Raises DamagedMemento."""
         size = memento_size(frame)
         view = memoryview(bytes(frame))[:size]
-        name_bytes = HEAD.unpack_from(view)[3]
+        name_bytes = FIXED_HEADER.unpack_from(view)[3]
         payload_offset = HEAD_BYTES + name_bytes
         return cls._from_parts(bytes(view[:payload_offset]), view[payload_offset:], crc32)
 
     @classmethod
-    def _from_parts(cls, head: bytes, payload: memoryview, crc_of: Crc32) -> Memento:
-        """Verifies and decodes a memento from its head and its payload, without copying the payload."""
-        check_payload(head, payload, crc_of)
-        _, _, kind_code, _, version, reads_from, _, fingerprint, _, _ = HEAD.unpack_from(head)
+    def _from_parts(cls, header: bytes, payload: memoryview, crc_of: Crc32) -> Memento:
+        """Verifies and decodes a memento from its header and its payload, without copying the payload."""
+        check_payload(header, payload, crc_of)
+        _, _, kind_code, _, version, reads_from, _, fingerprint, _, _ = FIXED_HEADER.unpack_from(header)
         try:
             return cls(
                 kind=Kind(kind_code),
-                schema=head[HEAD_BYTES:].decode(),
+                schema=header[HEAD_BYTES:].decode(),
                 version=version,
                 fingerprint=fingerprint,
                 payload=payload,
@@ -113,7 +113,7 @@ class Memento(msgspec.Struct, frozen=True, kw_only=True):
             raise DamagedMemento(f"this version of the library can't read the memento: {error}") from error
 
     def __bytes__(self) -> bytes:
-        return b"".join((head_of(self), self.payload))
+        return b"".join((encode_memento_header(self), self.payload))
 
     def __len__(self) -> int:
         return HEAD_BYTES + len(self.schema.encode()) + len(self.payload)
@@ -131,13 +131,13 @@ class Memento(msgspec.Struct, frozen=True, kw_only=True):
         return f"<lastgood.Memento {self.schema} version {self.version}, {len(self)} bytes>"
 
 
-def head_of(memento: Memento, crc_of: Crc32 = crc32) -> bytes:
+def encode_memento_header(memento: Memento, crc_of: Crc32 = crc32) -> bytes:
     """Returns the bytes of a memento before its payload."""
     name = memento.schema.encode()
     payload = memento.payload
     fields = (memento.kind, len(name), memento.version, memento.reads_from, len(payload), memento.fingerprint)
-    head: bytes = HEAD.pack(MAGIC, FORMAT, *fields, crc_of(payload, crc_of(name)), 0)[:_HEAD_CRC_OFFSET]
-    return b"".join((head, crc32(head).to_bytes(4, "big"), name))
+    header: bytes = FIXED_HEADER.pack(MAGIC, FORMAT, *fields, crc_of(payload, crc_of(name)), 0)[:_HEADER_CRC_OFFSET]
+    return b"".join((header, crc32(header).to_bytes(4, "big"), name))
 
 
 def check_identity(schema: str, version: int, reads_from: int) -> None:
@@ -157,29 +157,29 @@ def looks_like_memento(prefix: bytes) -> bool:
     return prefix[:4] == MAGIC
 
 
-def check_payload(head: bytes, payload: bytes | memoryview, crc_of: Crc32) -> None:
-    """Raises DamagedMemento unless the payload has the length and the checksum that `head` declares."""
-    size = memento_size(head)
-    if len(head) + len(payload) != size:
-        raise DamagedMemento(f"a memento of {size} bytes ends after {len(head) + len(payload)}")
-    payload_crc = HEAD.unpack_from(head)[-2]
-    if crc_of(payload, crc_of(head[HEAD_BYTES:])) != payload_crc:
+def check_payload(header: bytes, payload: bytes | memoryview, crc_of: Crc32) -> None:
+    """Raises DamagedMemento unless the payload has the length and the checksum that `header` declares."""
+    size = memento_size(header)
+    if len(header) + len(payload) != size:
+        raise DamagedMemento(f"a memento of {size} bytes ends after {len(header) + len(payload)}")
+    payload_crc = FIXED_HEADER.unpack_from(header)[-2]
+    if crc_of(payload, crc_of(header[HEAD_BYTES:])) != payload_crc:
         raise DamagedMemento(f"checksum mismatch in a memento of {size} bytes")
 
 
 def memento_size(prefix: bytes | bytearray | memoryview) -> int:
-    """Returns the total length of a memento, given at least its first HEAD_BYTES. Raises DamagedMemento."""
+    """Returns the total length of a memento, given at least its fixed header. Raises DamagedMemento."""
     if len(prefix) < HEAD_BYTES:
         raise DamagedMemento(f"not a memento: got {len(prefix)} bytes, but the header alone needs {HEAD_BYTES}")
-    head = bytes(prefix[:HEAD_BYTES])
-    magic, format_version, _, name_bytes, _, _, payload_bytes, _, _, head_crc = HEAD.unpack(head)
+    header = bytes(prefix[:HEAD_BYTES])
+    magic, format_version, _, name_bytes, _, _, payload_bytes, _, _, header_crc = FIXED_HEADER.unpack(header)
     if magic != MAGIC:
         raise DamagedMemento(f"not a memento: the data begins with {bytes(magic)!r}, expected {MAGIC!r}")
     if format_version != FORMAT:
         raise DamagedMemento(
             f"the memento has format {format_version}; this version of the library reads format {FORMAT}"
         )
-    if crc32(head[:_HEAD_CRC_OFFSET]) != head_crc:
+    if crc32(header[:_HEADER_CRC_OFFSET]) != header_crc:
         raise DamagedMemento("checksum mismatch in the memento header")
     size: int = HEAD_BYTES + name_bytes + payload_bytes
     if size > MEMENTO_BYTES_MAX:

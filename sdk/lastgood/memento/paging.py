@@ -109,8 +109,8 @@ def _locate_old_pieces(new: bytes, old: bytes, pieces: list[Piece]) -> Iterator[
         if start < 0:
             misses = misses + 1 if hits < CONFIRMING_HITS else 1
             hits = 0
-            # A capped list shifts by the size of an item. Widening the search only at each power of two finds any
-            # shift, and keeps the total cost linear if everything has changed.
+            # A list that drops its oldest item shifts by that item's size. Widening the search only at each power of
+            # two finds any shift, and keeps the total cost linear if everything has changed.
             if misses > 1 and misses.bit_count() == 1:
                 reach_bytes = 4 * misses * max(length, REACH_UNIT_BYTES_MIN)
                 start = _find_unique(

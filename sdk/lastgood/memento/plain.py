@@ -23,7 +23,7 @@ from lastgood.memento.diagnostics import INT_MAX, INT_MIN
 from lastgood.memento.frame import FINGERPRINT_BYTES, Kind, Memento
 from lastgood.memento.mirrors import has_fields
 from lastgood.memento.proving import VALUES_PER_STEP, split_into_columns
-from lastgood.memento.structs import LARGE_BYTES, DeferredChecks, explain_encoding_errors
+from lastgood.memento.structs import DEFERRED_CHECK_BYTES_MIN, DeferredChecks, explain_encoding_errors
 
 EXTENSION_CODE: Final = 1
 LOSSLESS_TYPES: Final = {NoneType, bool, float, str, bytes}
@@ -43,7 +43,7 @@ def pack_plain(value: Any, name: str, *, exact: bool = False, deferred_checks: D
         try:
             kind = Kind.STRUCT
             payload = msgspec.msgpack.encode(value)
-            if deferred_checks is not None and len(payload) >= LARGE_BYTES:
+            if deferred_checks is not None and len(payload) >= DEFERRED_CHECK_BYTES_MIN:
                 deferred_checks.append(_check_round_trip(value, exact))
                 is_native_msgpack = True
             else:

@@ -22,7 +22,7 @@ from msgspec import inspect
 
 from lastgood.memento.comparison import DEPTH_MAX
 
-COLUMN_MAX: Final = 4_096  # the number of objects whose children are extracted together
+COLUMN_VALUES_MAX: Final = 4_096  # the number of objects whose children are extracted together
 VALUES_PER_STEP: Final = 16_384  # checking this many between two yields takes less than a millisecond
 FLOAT_INT_MAX: Final = 2**53  # a float represents every integer up to this one exactly
 Column: TypeAlias = list[Any]
@@ -139,7 +139,7 @@ def _values_with_string_keys(column: Column) -> Column:
     """
     values = get_referents(*column)
     if len(values) != sum(map(len, column)):
-        raise TypeError("keys that are no text")
+        raise TypeError("all keys must be strings")
     return values
 
 
@@ -152,10 +152,10 @@ def _values(column: Column) -> Column:
 
 
 def split_into_columns(values: Column) -> list[Column]:
-    """Cuts values into columns of at most COLUMN_MAX."""
-    if 0 < len(values) <= COLUMN_MAX:
+    """Cuts values into columns of at most COLUMN_VALUES_MAX."""
+    if 0 < len(values) <= COLUMN_VALUES_MAX:
         return [values]
-    return [values[start : start + COLUMN_MAX] for start in range(0, len(values), COLUMN_MAX)]
+    return [values[start : start + COLUMN_VALUES_MAX] for start in range(0, len(values), COLUMN_VALUES_MAX)]
 
 
 def prove(value: Any, proof: Proof) -> Iterator[bool | None]:

@@ -1,6 +1,9 @@
 """Decodes a memento with the fields that it was saved with, for a migration that no longer has the original classes.
 
 A `node` is msgspec's description of the type that the current codec declares for a value, or None if it declares none.
+
+A *memento* is a serialized state (`frame.py`). A *mirror* is a generated class without the excluded fields
+(`mirrors.py`).
 """
 
 from __future__ import annotations

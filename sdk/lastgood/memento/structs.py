@@ -1,4 +1,8 @@
-"""Codecs for typed Python values, whose fields are saved by name: `StructCodec` (msgpack) and `JsonCodec`."""
+"""Codecs for typed Python values, whose fields are saved by name: `StructCodec` (msgpack) and `JsonCodec`.
+
+A codec serializes a state as a *memento* (`frame.py`). It saves a class with excluded fields through a *mirror* class
+that lacks them (`mirrors.py`). A *proof* shows without decoding that a state would be restored exactly (`proving.py`).
+"""
 
 from __future__ import annotations
 
@@ -28,7 +32,7 @@ from lastgood.names import ensure_list
 S = TypeVar("S")
 DeferredChecks: TypeAlias = list[Iterator[bool | None]]
 """Checks that the caller runs incrementally. Each yields None between its steps, and True if it succeeds."""
-LARGE_BYTES: Final = 256 << 10  # checking a payload of this size takes milliseconds
+DEFERRED_CHECK_BYTES_MIN: Final = 256 << 10  # checking a payload of this size takes milliseconds
 
 
 class Codec(Protocol[S]):
@@ -125,7 +129,7 @@ def encode_payload(format_module: Any, value: Any, name: str) -> bytes:
     with explain_encoding_errors(value, name) as reject:
         payload: bytes = format_module.encode(value, enc_hook=reject)
     if format_module is msgspec.json and b"null" in payload:
-        path = diagnostics.find_not_finite(value, name)
+        path = diagnostics.find_non_finite(value, name)
         if path is not None:
             raise Unsavable(f"{path} is not a finite number, so JSON cannot represent it", path=path)
     return payload
@@ -207,7 +211,7 @@ class _TypedCodec(VersionedCodec, Generic[S]):
             payload = encode_payload(self._format, saved_state, self.name)
         if self._checked and self._proof is not None:
             proof_steps = prove(saved_state, self._proof)
-            if later is not None and len(payload) >= LARGE_BYTES:
+            if later is not None and len(payload) >= DEFERRED_CHECK_BYTES_MIN:
                 later.append(proof_steps)
             elif not any(proof_steps):
                 self._check_round_trip(saved_state, payload)

@@ -16,11 +16,11 @@ NAMES_MAX: Final = 3
 class Caveats:
     """The names of the spaces to which each warning applies."""
 
-    thinned: set[str] = field(default_factory=set)
-    approximate: set[str] = field(default_factory=set)
-    other_period: set[str] = field(default_factory=set)
-    unknown_predecessors: set[str] = field(default_factory=set)
-    across_migration: set[str] = field(default_factory=set)
+    thinned: set[str] = field(default_factory=set)  # the archive has discarded some of their versions
+    approximate: set[str] = field(default_factory=set)  # an earlier state was used for a requested moment
+    other_period: set[str] = field(default_factory=set)  # already repaired under this name, for another period
+    unknown_predecessors: set[str] = field(default_factory=set)  # deleted spaces of that name may have expired
+    across_migration: set[str] = field(default_factory=set)  # see `note_migration`
 
     def note_migration(self, name: str, *states: SavedState | None) -> None:
         """Notes whether the states that a change combines have been through different numbers of migration steps."""

@@ -1,4 +1,7 @@
-"""Buffers a script's response without its `steps`, which most scripts send back unchanged. No I/O."""
+"""Buffers a script's response without its `steps`, which most scripts send back unchanged. No I/O.
+
+The `steps` are the past states of a space that a repair script receives, and can be much larger than the rest.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Decides whether the items of a list without IDs can be identified by their positions. No I/O."""
+"""Decides whether the items of a list without IDs can be identified by their positions. No I/O.
+
+An undo needs this, because the list may have been reordered since the repair.
+"""
 
 from __future__ import annotations
 
@@ -12,27 +15,32 @@ Path: TypeAlias = tuple[str, ...]
 Columns: TypeAlias = dict[Path, dict[int, str]]  # for each field, the text of its value by the index of the item
 
 
-def are_reliable(
-    old: Sequence[Any], new: Sequence[Any], now: Sequence[Any], is_counter: Callable[[Path], bool]
+def are_indexes_reliable(
+    original: Sequence[Any], repaired: Sequence[Any], current: Sequence[Any], is_counter: Callable[[Path], bool]
 ) -> bool:
-    """Returns whether each item that changed from `old` to `new` is known to have the same index in `now`.
+    """Returns whether each item that the repair changed is known to have the same index in `current`.
 
-    The lists have the same length. `is_counter` receives a path that begins with an index.
+    The lists have the same length. `is_counter` receives a path that begins with an index, and returns whether the
+    user has declared that field a counter (`--add`). A counter is expected to change, so it cannot identify an item.
     """
-    repaired_indexes = _differing_indexes(old, new)
-    changed_indexes = _differing_indexes(new, now)
-    old_columns, new_columns, now_columns = map(_columns, (old, new, now))
-    rank_fields = {field for field, column in new_columns.items() if field and _is_rank(column)}
-    # If one of several equal items has changed, it may have been any of them.
-    texts = [repr([(field, value) for field, value in _scalars(item) if field not in rank_fields]) for item in new]
-    changed_texts = {texts[index] for index in changed_indexes}
-    changed_indexes = {index for index, text in enumerate(texts) if text in changed_texts}
-    if not repaired_indexes & changed_indexes or _is_record(old, new, now):
+    repaired_indexes = _differing_indexes(original, repaired)
+    changed_indexes = _differing_indexes(repaired, current)
+    original_columns, repaired_columns, current_columns = map(_columns, (original, repaired, current))
+    positional_fields = {
+        field for field, column in repaired_columns.items() if field and _may_depend_on_position(column)
+    }
+    # If one of several equal items has changed, it may have been any of them, so they all count as changed.
+    fingerprints = [
+        repr([(field, value) for field, value in _scalars(item) if field not in positional_fields]) for item in repaired
+    ]
+    changed_fingerprints = {fingerprints[index] for index in changed_indexes}
+    changed_indexes = {index for index, text in enumerate(fingerprints) if text in changed_fingerprints}
+    if not repaired_indexes & changed_indexes or _is_record(original, repaired, current):
         return True
     # An item is identified by a unique value in a field that has not changed in any item.
     identified_indexes = set[int]()
-    for field, column in new_columns.items():
-        if column == old_columns.get(field) == now_columns.get(field) and field not in rank_fields:
+    for field, column in repaired_columns.items():
+        if column == original_columns.get(field) == current_columns.get(field) and field not in positional_fields:
             counts = Counter(column.values())
             identified_indexes.update(
                 index for index, text in column.items() if counts[text] == 1 and not is_counter((str(index), *field))
@@ -40,7 +48,7 @@ def are_reliable(
     if repaired_indexes & changed_indexes <= identified_indexes:
         return True
     # One remaining item is identified by elimination, unless the repair itself has moved items.
-    return len(changed_indexes - identified_indexes) == 1 and not _has_moved(old_columns, new_columns)
+    return len(changed_indexes - identified_indexes) == 1 and not _has_moved(original_columns, repaired_columns)
 
 
 def _differing_indexes(first: Sequence[Any], second: Sequence[Any]) -> set[int]:
@@ -69,8 +77,8 @@ def _scalars(value: Any, path: Path = ()) -> Iterator[tuple[Path, Any]]:
         yield path, value
 
 
-def _is_rank(column: dict[int, str]) -> bool:
-    """Returns whether a field only numbers or flags positions, so that sorting the list may reassign it."""
+def _may_depend_on_position(column: dict[int, str]) -> bool:
+    """Returns whether a field holds consecutive numbers or Booleans, which sorting the list may reassign."""
     is_numbering = any(all(text == str(first + index) for index, text in column.items()) for first in (0, 1))
     return is_numbering or set(column.values()) <= {"True", "False"}
 

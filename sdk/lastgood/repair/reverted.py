@@ -1,4 +1,7 @@
-"""Detects that a repair was reverted by a rollback, or by a writer that saved its old state without a condition."""
+"""Detects that a repair was reverted by a rollback, or by a writer that saved its old state without a condition.
+
+Raising `Leave` reports the space as one that may still need the repair.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,9 @@
 
 A codec applies its `renamed` fields only to states of older versions. If a repair restores the old name of a field but
 keeps the new version, the codec does not find the field and loads its default.
+
+`before` is the state at the repair's `since`, `now` is the current state, and `new` is the repaired one. Raising
+`Leave` skips the space.
 """
 
 from __future__ import annotations

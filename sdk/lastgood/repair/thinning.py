@@ -1,6 +1,9 @@
 """Detects steps whose individual saves are no longer retained.
 
-The number of saves in a step does not show this, because saves that leave the state unchanged have no step either.
+A *step* is one of the distinct states in the history of a space. The archive *thins* old history by discarding
+intermediate versions, and retains only occasional states, called *samples*, of a large space.
+
+The number of saves in a step does not reveal a gap, because saves that leave the state unchanged have no step either.
 """
 
 from __future__ import annotations

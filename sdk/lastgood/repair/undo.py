@@ -1,6 +1,9 @@
 """Reverses the change of a repair in a state that may have changed since then. No I/O.
 
 Throughout this module, `old` and `new` are the values before and after the repair, and `now` is the current value.
+
+A *counter* is a number from which the user allows the repair's delta to be subtracted (`--add`). Raising `Leave` skips
+the space.
 """
 
 from __future__ import annotations
@@ -170,7 +173,7 @@ def _undo_by_position(
         return undo_change(old[index], new[index], item, counter_paths, (*path, str(index)))
 
     items = [undo_at(index, item) for index, item in enumerate(now)]
-    if positions.are_reliable(old, new, now, lambda field: _is_counter((*path, *field), counter_paths)):
+    if positions.are_indexes_reliable(old, new, now, lambda field: _is_counter((*path, *field), counter_paths)):
         return items
     with suppress(FieldChanged):  # the order is irrelevant if the repair made the same change to every item
         if all(is_same(undo_at(index, now[0]), items[0]) for index in range(len(now))):

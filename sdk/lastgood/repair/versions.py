@@ -1,6 +1,8 @@
 """Searches the versions of a space for rollbacks, updates and a repair's own saves.
 
 A range of versions excludes `after_lvc` and includes `last_lvc`.
+
+Raising `Leave` makes the repair skip the space and report the reason.
 """
 
 from __future__ import annotations

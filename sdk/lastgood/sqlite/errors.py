@@ -26,7 +26,7 @@ ROLLED_BACK_PREFIX: Final = "the database was rolled back after this transaction
 _ErrorTable = tuple[tuple[Any, type[apsw.Error], int, str], ...]
 """Each row has a cluster error, an apsw exception class, a result code and a message prefix. The first match wins."""
 
-# All of these make SQLite roll back the transaction. As on a disk, it may have committed only after an I/O error.
+# All of these make SQLite roll back the transaction. As on a disk, only an I/O error leaves its outcome unknown.
 COMMIT_ERRORS: Final[_ErrorTable] = (
     # Not the plain "busy" code, which would mean that the same COMMIT may succeed later.
     (Conflict, apsw.BusyError, apsw.SQLITE_BUSY_SNAPSHOT, "another client has written since this transaction began: "),

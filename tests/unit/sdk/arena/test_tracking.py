@@ -198,6 +198,6 @@ def test_unavailable_tracking_reports_the_reason(monkeypatch: pytest.MonkeyPatch
     with pytest.raises(TrackingUnavailable, match="vax"):
         memory.tracker("kernel")
     monkeypatch.undo()
-    monkeypatch.setattr(kernel, "KERNEL_PAGE", 65536)
+    monkeypatch.setattr(kernel, "KERNEL_PAGE_BYTES", 65536)
     with pytest.raises(TrackingUnavailable, match="65536"):
         memory.tracker("kernel")

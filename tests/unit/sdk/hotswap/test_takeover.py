@@ -76,12 +76,15 @@ def last_attempt(sequence: str) -> Attempt:
     lineage = unrecorded_lineage(first[4:], is_name=True) if first[:4] == "0.5:" else first_lineage(newcomer(first))
     for word in words:
         if word == "0.6":
-            lineage = Lineage(lineage.format, lineage.by, lineage.at, lineage.met)
+            lineage = Lineage(lineage.format, lineage.last_run, lineage.last_run_position, lineage.versions)
             continue
         attempt = plan_takeover(lineage, newcomer(word))["?" in word]
-        assert attempt.origin is None or attempt.origin.last_run == lineage.by
+        assert attempt.origin is None or attempt.origin.last_run == lineage.last_run
         lineage = Lineage.from_bytes(bytes(attempt.lineage_if_altered if "!" in word else attempt.lineage))
-        assert lineage.position_of(newcomer(word).identity) == lineage.at and len(lineage.met) <= VERSIONS_MAX
+        assert (
+            lineage.position_of(newcomer(word).identity) == lineage.last_run_position
+            and len(lineage.versions) <= VERSIONS_MAX
+        )
     return attempt
 
 
