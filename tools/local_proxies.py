@@ -125,9 +125,8 @@ class LocalProxies:
         try:
             with socket.socket(socket.AF_UNIX) as control, control.makefile("rb") as responses:
                 control.settimeout(TIMEOUT_S)
-                control.connect(
-                    f"/proc/self/fd/{directory_fd}/{CONTROL_SOCKET}"
-                )  # socket paths are limited to 107 bytes
+                # The directory's own path may exceed the limit of 107 bytes for the path of a socket.
+                control.connect(f"/proc/self/fd/{directory_fd}/{CONTROL_SOCKET}")
                 control.sendall(json.dumps(request).encode() + b"\n")
                 response: dict[str, Any] = json.loads(responses.readline())
         except (OSError, ValueError) as error:

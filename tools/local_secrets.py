@@ -28,7 +28,7 @@ class Secrets:
 
     cafile: str | None = None
     token: str | None = field(default=None, repr=False)
-    token_file: str | None = None
+    token_file: str | None = None  # the file from which `token` was read
 
 
 def make_secrets(root: Path, node_ids: Sequence[str], copy_from: Path | None = None) -> None:
@@ -69,7 +69,7 @@ def security_settings(root: Path, node_id: str) -> dict[str, Any]:
     """Returns the settings for certificates and tokens in a node's configuration."""
     directory = root / CERTS_DIRECTORY
     return {
-        "token_file": str(root / TOKEN_TABLE_FILE),
+        "token_file": str(root / TOKEN_TABLE_FILE),  # for a node, this is the table of digests
         "tls_cert": str(directory / f"{node_id}.pem"),
         "tls_key": str(directory / f"{node_id}.key"),
         "tls_ca": str(directory / CA_CERT),

@@ -1,4 +1,7 @@
-"""Probes running nodes with short, blocking HTTP requests, to check their readiness and find the leader."""
+"""Probes running nodes with short, blocking HTTP requests, to check their readiness and find the leader.
+
+The `trust` arguments hold the CA bundle and the token with which to connect.
+"""
 
 from __future__ import annotations
 

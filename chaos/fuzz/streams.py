@@ -43,7 +43,7 @@ def _decode_frames(decoder: StreamDecoder, raw: bytes) -> None:
         for frame, body in split_frames(raw):
             decoded_frame = decoder.take(frame, body)
             if isinstance(decoded_frame, PageFrame):
-                header = decoder.head
+                header = decoder.header
                 page_count = sum(count for _, count in decoded_frame.runs)
                 invariant(
                     header is not None and len(decoded_frame.data) == page_count * header.page_size,

@@ -9,4 +9,6 @@ This package uses the following terms:
 - A *packed* backup is a full backup of a small space, which shares one object (a *pack*) with many others.
 - An *intent* announces a backup in progress, and a *deletion mark* announces a deletion in progress.
 - The *origin* of a backup identifies its space, even if the name was reused. Its *owner* identifies the cluster.
+- The *root* of a snapshot or backup is the Merkle root of its pages, and serves as the checksum of its content.
+- A *drill* is a test restore, whose result is verified and then deleted.
 """

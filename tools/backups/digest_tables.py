@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from struct import Struct as Layout
+from struct import Struct
 from typing import Final
 
 from blake3 import blake3
@@ -25,7 +25,7 @@ from lastgood_server.wal.checks import invariant
 
 MAGIC: Final = b"LGDR"
 TABLE_VERSION: Final = 1
-TABLE_HEADER: Final = Layout(">4sHHI16s")  # magic, version, reserved (0), row count, digest
+TABLE_HEADER: Final = Struct(">4sHHI16s")  # magic, version, reserved (0), row count, digest
 ROWS_MAX: Final = 4096  # per object
 invariant(TABLE_HEADER.size == 28, "docs/internals/format.md, digests of a backup", size=TABLE_HEADER.size)
 _TABLE_HASHER: Final = blake3(derive_key_context="lastgood 2026 backup digests v1")

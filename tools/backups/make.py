@@ -1,4 +1,7 @@
-"""Finishes the standalone backups that `begin.py` has begun: reads their snapshots, uploads them and commits them."""
+"""Finishes the standalone backups that `begin.py` has begun: reads their snapshots, uploads them and commits them.
+
+The package's docstring defines the terms, and `documents.Backup` explains the stored fields.
+"""
 
 from __future__ import annotations
 
@@ -87,36 +90,36 @@ async def _upload(
     prefix = backup_prefix(handle.name, intent.id)
     table_count = await put_tables(repository.objects, prefix, read_digest_rows(handle, pending.snapshot))
     async with report_transfer(
-        store, "backup", outgoing, repository.objects.place, progress, codec=codec.name.lower()
+        store, "backup", outgoing, repository.objects.location, progress, codec=codec.name.lower()
     ) as reporter:
         nbytes, existing_part_count = await put_stream(
             outgoing, repository.objects, prefix, codec, owns_prefix=True, progress=reporter.progress
         )
         reporter.report.resumes = int(existing_part_count > 0)
-    head = outgoing.head
+    header = outgoing.header
     if pending.base is not None:
         life = pending.base.life
     else:
-        life = life_number(await repository.backups(handle.name), head.uid, info.created)
+        life = life_number(await repository.backups(handle.name), header.uid, info.created)
     return Backup(
         version=VERSION,
         id=intent.id,
         space=handle.name,
-        uid=head.uid,
+        uid=header.uid,
         born=info.created,
         life=life,
-        snapshot=head.snapshot,
-        label=head.label,
-        lvc=head.lvc,
-        epoch=head.epoch,
-        created=head.created,
+        snapshot=header.snapshot,
+        label=header.label,
+        lvc=header.lvc,
+        epoch=header.epoch,
+        created=header.created,
         finished=rfc3339(now()),
-        root=head.root.hex(),
+        root=header.root.hex(),
         base=intent.base,
-        base_root=head.base.hex() if head.base is not None else None,
-        page_size=head.page_size,
-        size=head.size,
-        pages=head.pages,
+        base_root=header.base.hex() if header.base is not None else None,
+        page_size=header.page_size,
+        size=header.size,
+        pages=header.pages,
         bytes=nbytes,
         tables=table_count,
         cluster=pending.owner.name,

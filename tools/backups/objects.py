@@ -62,7 +62,7 @@ class ObjectStorage(Protocol):
     """Object storage for streams and backups. Writes are atomic, and are durable when they return."""
 
     @property
-    def place(self) -> str:
+    def location(self) -> str:
         """The path or URL of the storage, for use in messages. It contains no secrets."""
         ...
 
@@ -101,7 +101,7 @@ class DirectoryStorage:
     """
 
     def __init__(self, path: str) -> None:
-        self.place = path
+        self.location = path
         self._path = os.path.abspath(path)
 
     def _path_of(self, name: str) -> str:
@@ -118,28 +118,28 @@ class DirectoryStorage:
         except passthrough:
             raise
         except OSError as error:
-            raise StorageFailed(f"{self.place}: {error}") from error
+            raise StorageFailed(f"{self.location}: {error}") from error
 
     async def put(self, name: str, body: bytes) -> None:
-        check_size(self.place, name, len(body))
+        check_size(self.location, name, len(body))
         await self._run_in_thread(_put, self._path, self._path_of(name), body, os.rename)
 
     async def create(self, name: str, body: bytes) -> None:
-        check_size(self.place, name, len(body))
+        check_size(self.location, name, len(body))
         try:
             await self._run_in_thread(
                 _put, self._path, self._path_of(name), body, _rename_exclusively, passthrough=FileExistsError
             )
         except FileExistsError:
-            raise ObjectExists(f"{self.place} already contains {name}") from None
+            raise ObjectExists(f"{self.location} already contains {name}") from None
 
     async def get(self, name: str) -> bytes:
         try:
             return await self._run_in_thread(
-                _get, self._path_of(name), partial(check_size, self.place, name), passthrough=FileNotFoundError
+                _get, self._path_of(name), partial(check_size, self.location, name), passthrough=FileNotFoundError
             )
         except FileNotFoundError:
-            raise NoObject(f"{self.place} has no {name}") from None
+            raise NoObject(f"{self.location} has no {name}") from None
 
     async def find(self, prefix: str) -> AsyncIterator[ObjectInfo]:
         listing = _list(self._path, prefix)

@@ -6,7 +6,7 @@ A pack holds the backups of many small spaces. It has two compressed sections: t
 from __future__ import annotations
 
 from collections.abc import Sequence
-from struct import Struct as Layout
+from struct import Struct
 from typing import Final, NamedTuple, TypeVar
 
 import msgspec
@@ -19,7 +19,7 @@ from lastgood_server.wal.checks import invariant
 
 MAGIC: Final = b"LGPK"
 VERSION: Final = 1
-SECTION_HEADER: Final = Layout(">4sHI16s")  # magic, version, body length, digest
+SECTION_HEADER: Final = Struct(">4sHI16s")  # magic, version, body length, digest
 invariant(SECTION_HEADER.size == 26, "docs/internals/format.md, packs", size=SECTION_HEADER.size)
 PACK_BYTES: Final = 8 << 20  # a pack is full at this `weight`
 INDEX_ENTRY_BYTES: Final = 512

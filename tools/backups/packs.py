@@ -6,7 +6,7 @@
     packs/<runs>-<day>/…                the same objects, for backups that were retired on that day (`retiring.py`)
 
 A backup is deleted in two steps. First it is *dropped*, that is, added to a drop list. Its data is removed later, when
-the other backups of its pack are copied to a new pack.
+the other backups of its pack are copied to a new pack. The *weight* of a backup is its approximate uncompressed size.
 
 Objects are immutable, and there are no locks. A client deletes a pack only after it has itself copied the remaining
 backups to a pack whose name sorts later. A reader that finds a pack missing therefore lists again, and finds the copy.
@@ -286,7 +286,7 @@ class Packs:
                     return
         for space in pending_ids.keys() - errors.keys():
             errors[space] = DamagedStream(
-                f"{self.objects.place} has no pack with backup {pending_ids[space]} of {space}"
+                f"{self.objects.location} has no pack with backup {pending_ids[space]} of {space}"
             )
 
     def next_id(self, now: datetime) -> str:
@@ -407,7 +407,7 @@ class Packs:
                 raise DamagedStream(f"{damage}; it may still contain data from the space until you delete that object")
             else:
                 return
-        raise StorageFailed(f"{self.objects.place}: other clients keep copying the backups: try again")
+        raise StorageFailed(f"{self.objects.location}: other clients keep copying the backups: try again")
 
 
 class PackWriter:

@@ -63,18 +63,18 @@ async def put_stream(
         if not owns_prefix:
             raise
         existing_parts = {}
-    head = outgoing.head
+    header = outgoing.header
     total_bytes = sum(existing_parts.values())
 
     async def uploads() -> AsyncIterator[Callable[[], Any]]:
         nonlocal total_bytes
-        for start, stop in _missing_ranges(existing_parts, count_parts(head.frames)):
+        for start, stop in _missing_ranges(existing_parts, count_parts(header.frames)):
             async for number, body in _encode_parts(outgoing, codec, start, stop):
                 total_bytes += len(body)
                 outgoing.byte_counter.nbytes += len(body)
                 if progress is not None:
-                    bytes_per_part = PART_FRAMES * head.frame_pages * head.page_size
-                    progress(min((number + 1) * bytes_per_part, head.total_bytes), head.total_bytes)
+                    bytes_per_part = PART_FRAMES * header.frame_pages * header.page_size
+                    progress(min((number + 1) * bytes_per_part, header.total_bytes), header.total_bytes)
                 if number == _FIRST_PART and not owns_prefix:
                     await _claim_prefix(outgoing, objects, prefix, body)
                 else:
@@ -88,9 +88,9 @@ async def put_stream(
 async def _existing_parts(outgoing: OutgoingStream, objects: ObjectStorage, prefix: str) -> dict[int, int]:
     """Returns the size of each part of this stream that is already stored, by part number."""
     sizes_by_name = {entry.name: entry.nbytes async for entry in objects.find(f"{prefix}part-")}
-    numbers_by_name = {part_name(prefix, number): number for number in range(count_parts(outgoing.head.frames))}
+    numbers_by_name = {part_name(prefix, number): number for number in range(count_parts(outgoing.header.frames))}
     if foreign_names := sorted(sizes_by_name.keys() - numbers_by_name.keys()):
-        raise OtherStream(f"{objects.place} holds another stream: {foreign_names[0]}")
+        raise OtherStream(f"{objects.location} holds another stream: {foreign_names[0]}")
     if sizes_by_name:
         try:
             stored_stream = await open_parts(objects, prefix)
@@ -102,13 +102,13 @@ async def _existing_parts(outgoing: OutgoingStream, objects: ObjectStorage, pref
 
 def _check_same_stream(stored_stream: PartsSource, outgoing: OutgoingStream, objects: ObjectStorage) -> None:
     if stored_stream.identity != outgoing.identity:
-        raise OtherStream(f"{objects.place} holds a stream of {stored_stream.head.space}@{stored_stream.head.snapshot}")
+        raise OtherStream(
+            f"{objects.location} holds a stream of {stored_stream.header.space}@{stored_stream.header.snapshot}"
+        )
 
 
 async def _claim_prefix(outgoing: OutgoingStream, objects: ObjectStorage, prefix: str, body: bytes) -> None:
-    """Stores the first part, which identifies the stream. If two streams compete for a prefix, one of them
-    fails here.
-    """
+    """Stores the first part, which identifies the stream. Of two streams that compete for a prefix, one fails here."""
     try:
         await objects.create(part_name(prefix, _FIRST_PART), body)
     except ObjectExists:
@@ -134,16 +134,16 @@ async def _encode_parts(
     outgoing: OutgoingStream, codec: PageCodec, start: int, stop: int
 ) -> AsyncIterator[tuple[int, bytes]]:
     """Yields the number and the bytes of each part in [start, stop)."""
-    head = outgoing.head
-    part_count = count_parts(head.frames)
-    pieces = [encode_head(head)] if start == _FIRST_PART else []
+    header = outgoing.header
+    part_count = count_parts(header.frames)
+    pieces = [encode_head(header)] if start == _FIRST_PART else []
     part_number = start
-    frames = encoded_frames(outgoing, codec, first=start * PART_FRAMES)
+    frames = encoded_frames(outgoing, codec, first_frame=start * PART_FRAMES)
     try:
         async for frame_number, frame in frames:
             pieces.append(frame)
             ends_part = (frame_number + 1) % PART_FRAMES == 0
-            has_more_frames = frame_number + 1 < head.frames
+            has_more_frames = frame_number + 1 < header.frames
             if ends_part and has_more_frames:
                 yield part_number, b"".join(pieces)
                 pieces = []
@@ -153,16 +153,16 @@ async def _encode_parts(
     finally:
         await frames.aclose()  # type: ignore[attr-defined]
     if stop == part_count:
-        yield part_number, b"".join([*pieces, encode_end(outgoing.identity, head)])
+        yield part_number, b"".join([*pieces, encode_end(outgoing.identity, header)])
 
 
 class PartsSource(SingleStreamSource):
     """Reads the stream stored under a prefix. When resuming, it skips the parts before the first requested frame."""
 
     def __init__(
-        self, objects: ObjectStorage, prefix: str, head: StreamHead, identity: bytes, first_part: bytes
+        self, objects: ObjectStorage, prefix: str, header: StreamHead, identity: bytes, first_part: bytes
     ) -> None:
-        super().__init__(head, identity)
+        super().__init__(header, identity)
         self._objects = objects
         self._prefix = prefix
         self._cached_first_part: bytes | None = first_part
@@ -177,10 +177,10 @@ class PartsSource(SingleStreamSource):
         """Frees the memory. The first part is read again when it is needed."""
         self._cached_first_part = None
 
-    async def items(self, first: int) -> AsyncGenerator[Pages | StateEnd, None]:
+    async def items(self, first_frame: int) -> AsyncGenerator[Pages | StateEnd, None]:
         decoder = StreamDecoder()
-        part_count = count_parts(self.head.frames)
-        start_part = min(first // PART_FRAMES, part_count - 1)
+        part_count = count_parts(self.header.frames)
+        start_part = min(first_frame // PART_FRAMES, part_count - 1)
         needs_only_header = start_part != _FIRST_PART  # the decoder needs the header even if its part is skipped
 
         async def downloads() -> AsyncIterator[Callable[[], Any]]:
@@ -191,15 +191,15 @@ class PartsSource(SingleStreamSource):
             for frame, body in split_frames(raw):
                 content = await asyncio.to_thread(decoder.take, frame, body)
                 if decoder.identity != self.identity:
-                    raise DamagedStream(f"{self._objects.place}: this stream was replaced by another stream")
+                    raise DamagedStream(f"{self._objects.location}: this stream was replaced by another stream")
                 if needs_only_header:
                     break
                 if isinstance(content, PageFrame):
-                    yield Pages(content, self.head.size)
+                    yield Pages(content, self.header.size)
             needs_only_header = False
         if not decoder.ended:
-            raise TruncatedStream(f"{self._objects.place}: the last part has no end marker")
-        yield StateEnd(self.head.size)
+            raise TruncatedStream(f"{self._objects.location}: the last part has no end marker")
+        yield StateEnd(self.header.size)
 
     async def _read_part(self, number: int) -> bytes:
         if number == _FIRST_PART and self._cached_first_part is not None:
@@ -210,7 +210,7 @@ class PartsSource(SingleStreamSource):
             self.byte_counter.nbytes += len(raw)
             return raw
         except NoObject as error:
-            raise TruncatedStream(f"part {number} of {count_parts(self.head.frames)} is missing ({error})") from error
+            raise TruncatedStream(f"part {number} of {count_parts(self.header.frames)} is missing ({error})") from error
 
 
 async def open_parts(objects: ObjectStorage, prefix: str) -> PartsSource:
@@ -218,7 +218,7 @@ async def open_parts(objects: ObjectStorage, prefix: str) -> PartsSource:
     raw = await objects.get(part_name(prefix, _FIRST_PART))
     decoder = StreamDecoder()
     for frame, body in split_frames(raw):
-        head = decoder.take(frame, body)
-        if isinstance(head, StreamHead):
-            return PartsSource(objects, prefix, head, decoder.identity, raw)
+        header = decoder.take(frame, body)
+        if isinstance(header, StreamHead):
+            return PartsSource(objects, prefix, header, decoder.identity, raw)
     raise DamagedStream(f"{part_name(prefix, _FIRST_PART)} is empty")

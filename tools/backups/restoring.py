@@ -14,7 +14,7 @@ from lastgood_server.tools.backups.documents import Backup
 from lastgood_server.tools.backups.parts import PartsSource, open_parts
 from lastgood_server.tools.backups.progress import report_transfer
 from lastgood_server.tools.backups.repository import Repository
-from lastgood_server.tools.backups.verifying import check_head_matches
+from lastgood_server.tools.backups.verifying import check_header_matches
 from lastgood_server.tools.streams.incoming import ReceiveResult, receive
 from lastgood_server.tools.streams.outgoing import ByteCounter
 from lastgood_server.tools.streams.sinks import Progress
@@ -29,11 +29,11 @@ class Chain:
     """Reads a full backup and its incremental backups in order, as a single stream."""
 
     def __init__(self, sources: list[PartsSource], *, drill: bool = False, max_pages: int | None = None) -> None:
-        last_head = sources[-1].head
-        self.head = msgspec.structs.replace(last_head, base=None)
+        last_header = sources[-1].header
+        self.header = msgspec.structs.replace(last_header, base=None)
         hasher = _CHAIN_HASHER.copy()
         if drill:
-            # A drill deletes its hidden space at the end, so it must not share one with a real restore.
+            # A drill (test restore) deletes its hidden space, so it must not share one with a real restore.
             hasher.update(b"drill")
         for source in sources:
             hasher.update(source.identity)
@@ -41,7 +41,7 @@ class Chain:
         self.total_frames = sum(source.total_frames for source in sources)
         self.total_bytes = sum(source.total_bytes for source in sources)
         self.max_pages = max_pages or fallback_max_pages(
-            max(source.head.size for source in sources), last_head.page_size
+            max(source.header.size for source in sources), last_header.page_size
         )
         self._sources = sources
 
@@ -49,20 +49,20 @@ class Chain:
     def byte_counter(self) -> ByteCounter:
         return ByteCounter(sum(source.byte_counter.nbytes for source in self._sources))
 
-    async def items(self, first: int) -> AsyncGenerator[Pages | StateEnd, None]:
+    async def items(self, first_frame: int) -> AsyncGenerator[Pages | StateEnd, None]:
         """Yields the frames, numbered consecutively across all backups.
 
-        If `first` is at the boundary between two backups, the end of the earlier one is yielded again, because the
-        interrupted restore may not have resized the space yet.
+        If `first_frame` is at the boundary between two backups, the end of the earlier one is yielded again, because
+        the interrupted restore may not have resized the space yet.
         """
         start_frame = 0
         for position, source in enumerate(self._sources):
             end_frame = start_frame + source.total_frames
-            if first >= end_frame and position + 1 < len(self._sources):
-                if first == end_frame:
-                    yield StateEnd(source.head.size)
+            if first_frame >= end_frame and position + 1 < len(self._sources):
+                if first_frame == end_frame:
+                    yield StateEnd(source.header.size)
             else:
-                async with aclosing(source.items(max(0, first - start_frame))) as items:
+                async with aclosing(source.items(max(0, first_frame - start_frame))) as items:
                     async for item in items:
                         if isinstance(item, Pages):
                             frame = item.frame._replace(number=item.frame.number + start_frame)
@@ -77,7 +77,7 @@ async def _open_all(repository: Repository, chain: Sequence[Backup]) -> list[Par
     sources: list[PartsSource] = []
     for backup in chain:
         source = await open_parts(repository.objects, backup.prefix)
-        check_head_matches(backup, source.head)
+        check_header_matches(backup, source.header)
         sources.append(source)
         if sum(open_source.cached_bytes for open_source in sources) > CACHED_BYTES_MAX:
             source.drop_cache()
@@ -100,7 +100,7 @@ async def restore(
     """
     chain = await repository.read_chain(backup.space, backup.id)
     source = Chain(await _open_all(repository, chain), drill=drill, max_pages=backup.max_pages)
-    async with report_transfer(store, "restore", source, repository.objects.place, progress) as reporter:
+    async with report_transfer(store, "restore", source, repository.objects.location, progress) as reporter:
         snapshot, received = await receive(
             store, source, name=name, replace=replace, publish=not drill, progress=reporter.progress
         )

@@ -28,9 +28,7 @@ class RetentionRules:
 
 
 class DatedBackup(NamedTuple):
-    """The properties of a backup that retention needs: its ID, the time of its snapshot (UTC), and the ID of
-    its base.
-    """
+    """What retention needs to know of a backup: its ID, the time of its snapshot (UTC), and the ID of its base."""
 
     id: str
     at: datetime

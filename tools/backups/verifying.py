@@ -28,7 +28,7 @@ async def verify_standalone_backup(
     """
     base = repository.chain(backup, backups)[-2] if backup.base is not None else None
     source = await open_parts(repository.objects, backup.prefix)
-    check_head_matches(backup, source.head)
+    check_header_matches(backup, source.header)
     base_rows = stream_base_of(repository, base).rows() if base is not None else None
     rows = stored_rows(repository.objects, backup.prefix, backup.tables)
     changed_pages, root = await select_pages(rows, base_rows, page_size=backup.page_size, size=backup.size)
@@ -39,7 +39,7 @@ async def verify_standalone_backup(
             f"{backup.id} has {backup.pages} pages, but {len(changed_pages)} differ from its base backup"
         )
     digests = PageDigests(stored_rows(repository.objects, backup.prefix, backup.tables), backup.page_size)
-    expected_frames = changed_pages.frames(source.head.frame_pages)
+    expected_frames = changed_pages.frames(source.header.frame_pages)
     done_bytes = 0
     async with aclosing(source.items(0)) as items:
         async for item in items:
@@ -60,9 +60,9 @@ async def verify_standalone_backup(
     return done_bytes
 
 
-def check_head_matches(backup: Backup, head: StreamHead) -> None:
+def check_header_matches(backup: Backup, header: StreamHead) -> None:
     """Raises DamagedStream if backup.json and the stream's header describe different states."""
     expected = (backup.root, backup.base_root, backup.page_size, backup.size, backup.pages)
-    base_root = head.base.hex() if head.base is not None else None
-    if expected != (head.root.hex(), base_root, head.page_size, head.size, head.pages):
+    base_root = header.base.hex() if header.base is not None else None
+    if expected != (header.root.hex(), base_root, header.page_size, header.size, header.pages):
         raise DamagedStream(f"backup.json of {backup.id} does not match its stream header")

@@ -215,6 +215,7 @@ async def _plan_changes(
 
     Route changes that require a release are executed through `run_release`.
     """
+    # `Scope` is used only to fetch the metadata of the named spaces, so it needs no cluster identity.
     infos = await Scope(Owner("", ""), None, list(desired.spaces)).infos(store)
     changes = []
     for name, space in desired.spaces.items():

@@ -39,15 +39,15 @@ def _summarize_names(names: list[str]) -> str:
     return f"{len(names)} spaces, such as {names[0]}" if len(names) > 1 else names[0]
 
 
-def _warn_of_omitted_spaces(moment: runs.RestorePoint, prefix: str) -> None:
+def _warn_of_omitted_spaces(restore_point: runs.RestorePoint, prefix: str) -> None:
     """Warns about backups that the user may expect, but that the selected run does not contain."""
-    for other_run, names in moment.other_runs:
+    for other_run, names in restore_point.other_runs:
         advice = f"add --prefix {other_run.prefix}" if other_run.prefix else "restore each by its name"
         spaces = _summarize_names(names)
         click.echo(
             f"warning: another run ({other_run.id}) has the only or a newer backup of {spaces}: {advice}", err=True
         )
-    run = moment.run
+    run = restore_point.run
     if run is None:
         return
     if deleted_names := [name for name in run.deleted if name.startswith(prefix)]:
@@ -59,7 +59,7 @@ def _warn_of_omitted_spaces(moment: runs.RestorePoint, prefix: str) -> None:
 class RestoreJob:
     """Executes one `lastgood backup restore` command. If a space fails, the others are still restored.
 
-    A backup is either *packed* together with those of other small spaces, or stored as its own snapshot *stream*. A
+    A backup is either *packed* together with those of other small spaces, or *standalone*, with its own objects. A
     *drill* tests the restore and then deletes the result.
     """
 
@@ -98,28 +98,28 @@ class RestoreJob:
                     f"specify {backup.space}@{run_entry.backup}"
                 )
         if isinstance(backup, PackedBackup):
-            async with aclosing(PackRestorer(store, replace=self._replace, drill=self._drill)) as unpacking:
+            async with aclosing(PackRestorer(store, replace=self._replace, drill=self._drill)) as restorer:
                 content = await read_packed_content(repository, backup)
                 await self._await_and_report(
-                    backup, unpacking.restore(backup, content, self._target_name or backup.space)
+                    backup, restorer.restore(backup, content, self._target_name or backup.space)
                 )
             return
         with show_byte_progress(self._out, f"restore {backup.space}@{backup.id}") as progress:
-            await self._restore_stream(store, repository, backup, progress)
+            await self._restore_standalone(store, repository, backup, progress)
 
     async def restore_all(self, store: lastgood.Store, repository: Repository, prefix: str | None) -> None:
         """Restores the spaces of one run. Without a prefix, it also restores the keys."""
         owner = await owner_of(store)
-        moment = await runs.select_restore_point(repository, prefix or "", self._cluster, owner, self.at)
-        backup_ids = moment.backups
-        run = moment.run
+        restore_point = await runs.select_restore_point(repository, prefix or "", self._cluster, owner, self.at)
+        backup_ids = restore_point.backups
+        run = restore_point.run
 
         # Look for missing and corrupt backups before changing anything.
         packed_ids: dict[str, str] = {}
         if run is not None:  # a run records packed backups with a chain depth of 0
             packed_ids = {name: backup_id for name, backup_id in backup_ids.items() if not run.spaces[name].depth}
-        stream_ids = {name: backup_id for name, backup_id in backup_ids.items() if name not in packed_ids}
-        stream_backups = await self._find_streams(repository, stream_ids)
+        standalone_ids = {name: backup_id for name, backup_id in backup_ids.items() if name not in packed_ids}
+        standalone_backups = await self._find_standalone_backups(repository, standalone_ids)
         packs = await repository.packs(run.space) if run is not None else None
         packed_bytes = 0
         if packs is not None:
@@ -142,14 +142,14 @@ class RestoreJob:
         }
         self.report.set_space_count(len(backup_ids))
         with show_byte_progress(
-            self._out, f"restore {len(stream_backups) + len(packed_ids)} spaces"
+            self._out, f"restore {len(standalone_backups) + len(packed_ids)} spaces"
         ) as report_progress:
             progress = CombinedProgress(report_progress)
             if packs is not None and packed_ids:
                 await self._restore_packed(store, packs, packed_ids, packed_bytes, progress.part(""))
-            await self._restore_streams(store, repository, stream_backups, progress)
+            await self._restore_standalone_backups(store, repository, standalone_backups, progress)
         self.report.print_summary()
-        _warn_of_omitted_spaces(moment, prefix or "")
+        _warn_of_omitted_spaces(restore_point, prefix or "")
 
         if keys_backup is not None:
             await self._restore_keys_backup(store, repository, keys_backup, "")
@@ -158,10 +158,10 @@ class RestoreJob:
             if has_other_key_backups:
                 click.echo("warning: no keys were restored, because no key backup from that run is retained", err=True)
         if run is not None:
-            self._warn_of_other_clusters(run.owner, (other_run.owner for other_run in moment.foreign_runs))
-        self._fail_if_reinstalled(moment, prefix or "")
+            self._warn_of_other_clusters(run.owner, (other_run.owner for other_run in restore_point.foreign_runs))
+        self._fail_if_reinstalled(restore_point, prefix or "")
 
-    async def _find_streams(self, repository: Repository, ids_by_space: dict[str, str]) -> dict[str, Backup]:
+    async def _find_standalone_backups(self, repository: Repository, ids_by_space: dict[str, str]) -> dict[str, Backup]:
         """Looks up backups by ID. Those whose chain of base backups is incomplete are reported and omitted."""
         backups: dict[str, Backup] = {}
 
@@ -181,11 +181,11 @@ class RestoreJob:
                 f"{', '.join(map(str, other_owners))}; use --cluster to select another cluster"
             )
 
-    def _fail_if_reinstalled(self, moment: runs.RestorePoint, prefix: str) -> None:
+    def _fail_if_reinstalled(self, restore_point: runs.RestorePoint, prefix: str) -> None:
         """Fails a restore that had no effect because a new cluster was backed up before the lost one was restored."""
         if self._cluster is not None or self._has_restored:
             return
-        if (predecessor := runs.unrestored_predecessor(moment, prefix, self._existing_lvcs)) is not None:
+        if (predecessor := runs.unrestored_predecessor(restore_point, prefix, self._existing_lvcs)) is not None:
             raise NoBackup(
                 "no space was restored from this cluster's own backups. An earlier cluster that was also named "
                 f"{predecessor.cluster} has backups of spaces that are missing here; to restore them, add "
@@ -220,18 +220,18 @@ class RestoreJob:
             backup, content = item
             with self.report.catch_failures(backup.space):
                 if not await self._skip_if_identical(store, backup):
-                    await self._await_and_report(backup, unpacking.restore(backup, content, backup.space))
+                    await self._await_and_report(backup, restorer.restore(backup, content, backup.space))
             transfer.byte_counter.nbytes += backup.bytes
             reporter.progress(reporter.report.done_bytes + backup.size, total_bytes)
 
         async with (
-            report_transfer(store, "restore", transfer, packs.objects.place, progress, codec="zstd") as reporter,
-            aclosing(PackRestorer(store, replace=self._replace, drill=self._drill)) as unpacking,
+            report_transfer(store, "restore", transfer, packs.objects.location, progress, codec="zstd") as reporter,
+            aclosing(PackRestorer(store, replace=self._replace, drill=self._drill)) as restorer,
         ):
             async for items in self._read_packed(packs, ids_by_space):
                 await in_parallel(items, PARALLEL_PACKED_RESTORES, restore_item)
 
-    async def _restore_streams(
+    async def _restore_standalone_backups(
         self, store: lastgood.Store, repository: Repository, backups: dict[str, Backup], progress: CombinedProgress
     ) -> None:
         large_space_slots = asyncio.Semaphore(LARGE_SPACE_CONCURRENCY)
@@ -240,7 +240,7 @@ class RestoreJob:
             with self.report.catch_failures(backup.space):
                 if not await self._skip_if_identical(store, backup):
                     async with large_space_slots if backup.size > LARGE_SPACE_BYTES else nullcontext():
-                        await self._restore_stream(store, repository, backup, progress.part(backup.space))
+                        await self._restore_standalone(store, repository, backup, progress.part(backup.space))
 
         await in_parallel([backups[name] for name in sorted(backups)], PARALLEL_SPACES, restore_if_different)
 
@@ -258,12 +258,12 @@ class RestoreJob:
         self, store: lastgood.Store, repository: Repository, keys_backup: KeysBackup, prefix: str
     ) -> None:
         outcome = await keys.restore(store, repository, keys_backup, prefix, replace=self._replace, drill=self._drill)
-        self._has_restored |= outcome.written > 0
+        self._has_restored |= outcome.written_count > 0
         verb = "drill: would restore" if self._drill else "restored"
-        text = f"{verb} {outcome.written} keys (backup {keys_backup.id})"
+        text = f"{verb} {outcome.written_count} keys (backup {keys_backup.id})"
         document = {
             "backup": keys_backup.id,
-            "keys": outcome.written,
+            "keys": outcome.written_count,
             "differ": outcome.conflicting_keys,
             "drill": self._drill,
         }
@@ -275,7 +275,7 @@ class RestoreJob:
             )
             self.report.failures.append(Failure(message))
 
-    async def _restore_stream(
+    async def _restore_standalone(
         self, store: lastgood.Store, repository: Repository, backup: Backup, progress: Progress
     ) -> None:
         pending_restore = restore_backup(

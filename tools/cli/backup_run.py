@@ -4,7 +4,7 @@ A run backs up the spaces that have changed, then backs up the keys, records its
 backups. It is recorded only if nothing has failed until then, because a space that is absent from a recorded run is
 considered deleted.
 
-Small spaces can be stored together in *packs*. Every other space is backed up as its own snapshot stream.
+Small spaces can be stored together in *packs*. Every other space gets a *standalone* backup with its own objects.
 """
 
 from __future__ import annotations
@@ -105,7 +105,7 @@ class BackupJob:
         scope = Scope(await owner_of(store), prefix, self._selection.spaces)
         last_run = await runs.last_run(repository, scope)
         infos = await scope.infos(store)
-        is_first_run = last_run is None or last_run.space != scope.directory
+        is_first_run = last_run is None or last_run.space != scope.directory  # `Run.space` is a directory
         if prefix is not None and (fleet := await store.fleet()) is not None and fleet.down:
             # The run must not be recorded, or the spaces of that cluster would appear to be deleted.
             failure = stream_failure(lastgood.Unavailable(f"no backup of cluster {', '.join(fleet.down)}"))
@@ -115,7 +115,7 @@ class BackupJob:
             # The prefix may be misspelled. In a later run, an empty result means that all its spaces were deleted.
             if not prefix and (saved_keys := await self._save_keys(store, repository, scope.cluster)):
                 await self._prune_keys(repository, saved_keys, ReferencedBackups(repository), retention_changed=False)
-                await report_backup_success(store, scope, repository.objects.place)
+                await report_backup_success(store, scope, repository.objects.location)
                 return
             raise lastgood.NotFound(f"no space begins with {prefix!r}")
 
@@ -128,10 +128,9 @@ class BackupJob:
         retention_changed = last_run is not None and last_run.keep != astuple(policy.keep)
         spaces_to_prune = {name for name, result in results.items() if retention_changed or not result.unchanged}
         packs = await repository.packs(scope.directory)
-        pruning = BackupPruner(repository, packs, scope.cluster, policy.keep, backups)
-        await pruning.store_pointers(
-            spaces_to_prune
-        )  # keeps older releases from mistaking an outdated backup for the newest
+        pruner = BackupPruner(repository, packs, scope.cluster, policy.keep, backups)
+        # Pointers keep older releases from mistaking an outdated backup for the newest.
+        await pruner.store_pointers(spaces_to_prune)
         retire_before = ""
         if not self.report.failures:
             await self._record_run(repository, scope, last_run, backups, infos, saved_keys)
@@ -142,14 +141,14 @@ class BackupJob:
         if policy.keep.retains_everything and not retention_changed:
             # Only leftovers can be removed, and the histories are long, so scan them only after a full backup.
             spaces_to_prune = {name for name in spaces_to_prune if backups[name].base is None}
-        await self._prune(pruning, spaces_to_prune, retire_before)
+        await self._prune(pruner, spaces_to_prune, retire_before)
         if policy.force_full:
             await retiring.repair_indexes(repository, scope.directory)
         for error in packs.damaged.values():
             click.echo(escape_controls(f"warning: {error}; this run does not need it"), err=True)
-        await self._prune_keys(repository, saved_keys, pruning.references, retention_changed=retention_changed)
+        await self._prune_keys(repository, saved_keys, pruner.references, retention_changed=retention_changed)
         if not self.report.failures:
-            await report_backup_success(store, scope, repository.objects.place)
+            await report_backup_success(store, scope, repository.objects.location)
 
     async def _back_up_current_state(
         self,
@@ -201,24 +200,24 @@ class BackupJob:
         Spaces that are deleted before they can be backed up are removed from `infos`.
         """
         unfinished_names = await runs.spaces_with_intents(repository)
-        packing = SmallSpacePacker(store, repository, await repository.packs(scope.directory), scope, infos)
-        await packing.choose(last_run, unfinished_names, Random(), anew=self._policy.force_full)
-        stream_names = [name for name in self._selection.spaces or infos if name not in packing.spaces]
+        packer = SmallSpacePacker(store, repository, await repository.packs(scope.directory), scope, infos)
+        await packer.choose(last_run, unfinished_names, Random(), force_new=self._policy.force_full)
+        standalone_names = [name for name in self._selection.spaces or infos if name not in packer.spaces]
         base_run = None if pass_number > 0 or self._policy.force_full else last_run
         unchanged_spaces = await runs.find_unchanged_spaces(
-            repository, base_run, {name: infos[name] for name in (infos.keys() & stream_names) - unfinished_names}
+            repository, base_run, {name: infos[name] for name in (infos.keys() & standalone_names) - unfinished_names}
         )
-        cutter = RunSnapshotter(store, packing.spaces, scope.prefix, by_undo=self._use_undo_log)
+        snapshotter = RunSnapshotter(store, packer.spaces, scope.prefix, use_undo_log=self._use_undo_log)
         latest_backups = base_run.spaces if base_run is not None else {}
         # Each value is a backup that remains to be written, a finished result, or an error.
         pending_outcomes = await begin(
             store,
             repository,
-            stream_names,
+            standalone_names,
             full_every=self._policy.full_every,
-            latest=latest_backups,
-            same=unchanged_spaces,
-            cutter=cutter,
+            latest_backups=latest_backups,
+            unchanged_spaces=unchanged_spaces,
+            snapshotter=snapshotter,
         )
         results: dict[str, BackupResult] = {}
         deleted_names: set[str] = set()
@@ -233,7 +232,7 @@ class BackupJob:
 
         async def finish_backup(name: str) -> None:
             outcome = pending_outcomes[name]
-            snapshot = outcome.snapshot if isinstance(outcome, PendingBackup) else cutter.snapshots.get(name)
+            snapshot = outcome.snapshot if isinstance(outcome, PendingBackup) else snapshotter.snapshots.get(name)
             with self.report.catch_failures(name):
                 try:
                     if isinstance(outcome, Exception):
@@ -253,13 +252,13 @@ class BackupJob:
 
         with show_byte_progress(self._out, f"backup {self._location}") as report_progress:
             progress = CombinedProgress(report_progress)
-            with self.report.catch_failures(f"{len(packing.spaces)} small spaces"):
-                await packing.save(cutter, now_utc(), progress.part(""), record_outcome)
-            if packing.needs_snapshots:
+            with self.report.catch_failures(f"{len(packer.spaces)} small spaces"):
+                await packer.save(snapshotter, now_utc(), progress.part(""), record_outcome)
+            if packer.needs_snapshots:
                 self._use_undo_log = False
             await in_parallel(pending_outcomes, PARALLEL_SPACES, finish_backup)
 
-        for backup in await packing.save_deleted(cutter, deleted_names, now_utc()):
+        for backup in await packer.save_deleted(snapshotter, deleted_names, now_utc()):
             record_outcome(backup.space, BackupResult(backup, False))
         for name in sorted(deleted_names - results.keys()):
             del infos[name]
@@ -272,7 +271,7 @@ class BackupJob:
         return results
 
     async def _save_keys(self, store: lastgood.Store, repository: Repository, owner: Owner) -> KeyBackupResult | None:
-        saved_keys = await keys.save(store, repository, owner, now_utc(), anew=self._policy.force_full)
+        saved_keys = await keys.save(store, repository, owner, now_utc(), force_new=self._policy.force_full)
         if saved_keys is not None and saved_keys.is_new:
             backup = saved_keys.backup
             self._out.line(
@@ -306,16 +305,16 @@ class BackupJob:
                     {"space": name, "deleted": deleted_ids}, text, "old backups deleted", len(deleted_ids)
                 )
 
-    async def _prune(self, pruning: BackupPruner, spaces_to_prune: set[str], retire_before: str) -> None:
+    async def _prune(self, pruner: BackupPruner, spaces_to_prune: set[str], retire_before: str) -> None:
         """Applies the retention policy to backups that no run references. Errors do not affect the new backups."""
         deleted_packed_ids: dict[str, list[str]] = {}
         with self.report.catch_failures("packs"):
-            deleted_packed_ids = await pruning.prune_packs(spaces_to_prune, now_utc(), retire_before=retire_before)
+            deleted_packed_ids = await pruner.prune_packs(spaces_to_prune, now_utc(), retire_before=retire_before)
 
         async def prune_space(name: str) -> None:
             deleted_ids = deleted_packed_ids.get(name, [])
             with self.report.catch_failures(name):
-                deleted_ids += await pruning.prune_standalone(name, now_utc())
+                deleted_ids += await pruner.prune_standalone(name, now_utc())
             if deleted_ids:
                 text = f"{name}: deleted {len(deleted_ids)} under the retention policy"
                 self.report.add_result(

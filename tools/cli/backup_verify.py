@@ -52,7 +52,7 @@ class VerifyJob:
             async for broken_run in runs.broken_runs(repository, self._is_intact, corrupt_key_backups):
                 self._record_result(*broken_run)
         if not self._is_intact:
-            raise NoBackup(f"{repository.objects.place} has no backup" + (f" of {space}" if space else ""))
+            raise NoBackup(f"{repository.objects.location} has no backup" + (f" of {space}" if space else ""))
 
     async def _check_space(self, repository: Repository, space: str, selected_backup: Backup | None) -> None:
         backups, errors_by_id = await repository.list_standalone_backups(space)

@@ -60,7 +60,9 @@ def bench(client: Client, seconds: float, only: str | None, pages: int) -> None:
         for name in names:
             await benchmarks[name](client, store, seconds, pages)
 
-    client.run(run_benchmarks, fast_loop=True, doing=f"measuring; each line takes {seconds:g} s or a little more")
+    client.run(
+        run_benchmarks, fast_loop=True, status_message=f"measuring; each line takes {seconds:g} s or a little more"
+    )
 
 
 def _print_json_metric(client: Client, name: str, value: float, unit: str) -> None:

@@ -54,7 +54,7 @@ def bisect(
 
     SPACE@MOMENT searches the history up to that moment, like --bad.
     """
-    space, bad = with_moment(source, bad)
+    space, bad = with_moment(source, bad)  # from SPACE@MOMENT or from --bad
 
     async def search_history(store: lastgood.Store) -> lastgood.Bisected:
         handle = await store.space(space)
@@ -62,6 +62,7 @@ def bisect(
         async def check_version(lvc: int) -> bool | None:
             at = f"lvc:{lvc}"
             try:
+                # The request uses the HTTP client (`door`), which returns the state as JSON.
                 content = (await handle.store.door.ask(requests.GetState(space=space, at=at))).body
             except lastgood.UnsupportedMediaType:
                 content = await handle.read(at=at)
@@ -72,11 +73,12 @@ def bisect(
             return verdict
 
         try:
+            # The `exact` decoder preserves all digits of the numbers in the diff.
             return await Bisection(handle, check_version, exact.decoder(StateDiff)).run(good, bad)
         except ValueError as error:
             raise Failure(str(error)) from None
 
-    outcome = client.run(search_history, doing="checking states")
+    outcome = client.run(search_history, status_message="checking states")
     bad_version = f"lvc:{outcome.bad}" + (f" of {format_moment(outcome.at)}" if outcome.at else "")
     if outcome.good is None:
         raise Failure(f"the oldest state that can be checked, {bad_version}, is already bad", bad=outcome.bad)

@@ -14,7 +14,7 @@ from lastgood_server.tools.cli.output import Output, Progress, json_text, progre
 
 PROGRESS_LINE_INTERVAL_S: Final = 5.0  # the interval between lines of text
 JSON_INTERVAL_S: Final = 1.0
-SAMPLE_INTERVAL_S_MIN: Final = 0.2
+MIN_SAMPLE_INTERVAL_S: Final = 0.2
 RATE_SMOOTHING: Final = 0.3  # the weight of the newest sample in the moving average
 
 
@@ -31,7 +31,8 @@ class RateEstimator:
         self.done_bytes = 0
         self.total_bytes = 0
 
-    def add(self, done_bytes: int, total_bytes: int) -> None:
+    def update(self, done_bytes: int, total_bytes: int) -> None:
+        """Records a progress report. `done_bytes` is cumulative."""
         self.done_bytes = max(done_bytes, self.done_bytes)
         self.total_bytes = total_bytes
         now_s = self._clock_s()
@@ -40,7 +41,7 @@ class RateEstimator:
             return
         previous_s, previous_bytes = self._last_sample
         elapsed_s = now_s - previous_s
-        if elapsed_s < SAMPLE_INTERVAL_S_MIN:
+        if elapsed_s < MIN_SAMPLE_INTERVAL_S:
             return
         sample_rate = (done_bytes - previous_bytes) / elapsed_s
         if self.rate_bytes_per_s is None:
@@ -66,7 +67,7 @@ class RateEstimator:
             parts.append(f"{self.eta_s:.0f} s left")
         return ", ".join(parts)
 
-    def document(self, description: str) -> dict[str, Any]:
+    def to_dict(self, description: str) -> dict[str, Any]:
         return {
             "progress": description,
             "done_bytes": self.done_bytes,
@@ -85,7 +86,7 @@ def show_byte_progress(out: Output, description: str, *, json_to: TextIO | None 
     estimator = RateEstimator(time.monotonic)
     if out.as_json:
         yield _throttled_reporter(
-            estimator, JSON_INTERVAL_S, lambda: click.echo(json_text(estimator.document(description)), file=json_to)
+            estimator, JSON_INTERVAL_S, lambda: click.echo(json_text(estimator.to_dict(description)), file=json_to)
         )
     elif sys.stderr.isatty():
         with progress_bar(description) as report:
@@ -102,7 +103,7 @@ def _throttled_reporter(estimator: RateEstimator, interval_s: float, print_progr
 
     def report(done_bytes: int, total_bytes: int) -> None:
         nonlocal last_printed_s
-        estimator.add(done_bytes, total_bytes)
+        estimator.update(done_bytes, total_bytes)
         if time.monotonic() - last_printed_s >= interval_s:
             last_printed_s = time.monotonic()
             print_progress()

@@ -1,4 +1,7 @@
-"""The output of `lastgood changed --fields`."""
+"""The output of `lastgood changed --fields`.
+
+Here, the *baseline* is the set of saves with which the selected ones are compared, not a snapshot.
+"""
 
 from __future__ import annotations
 

@@ -142,12 +142,12 @@ async def _read_chunks(
         if len(chunk) < READ_BYTES_MAX:  # this single request reached the end of the space
             yield chunk
             return
-    async with held_snapshot(handle, ref) as (snapshot, held_copy):
+    async with held_snapshot(handle, ref) as (snapshot, hidden_copy):
         if offset > snapshot.size:
             raise lastgood.RangeNotSatisfiable(
                 f"offset {offset} lies outside the {snapshot.size} bytes of {handle.name}"
             )
-        async with contextlib.aclosing(stream_snapshot_chunks(held_copy, offset=offset, length=length)) as chunks:
+        async with contextlib.aclosing(stream_snapshot_chunks(hidden_copy, offset=offset, length=length)) as chunks:
             async for chunk in chunks:
                 yield chunk
 
@@ -219,8 +219,8 @@ def export(client: Client, source: tuple[str, str | None], file: Path) -> None:
 
 async def _export_to_stdout(handle: lastgood.Space, moment: str | None) -> lastgood.Exported:
     async with (
-        held_snapshot(handle, moment) as (snapshot, held_copy),
-        contextlib.aclosing(stream_snapshot_chunks(held_copy)) as chunks,
+        held_snapshot(handle, moment) as (snapshot, hidden_copy),
+        contextlib.aclosing(stream_snapshot_chunks(hidden_copy)) as chunks,
     ):
         async for chunk in chunks:
             sys.stdout.buffer.write(chunk)

@@ -112,7 +112,7 @@ def _describe_host() -> dict[str, Any]:
 
 def _describe_node(client: Client, url: str) -> dict[str, Any]:
     """Collects what a node reports about itself and the cluster. A section is None if its request fails."""
-    trust = Secrets(client.cacert, client.token)
+    trust = Secrets(client.cacert, client.token)  # the CA bundle and the token
     sent_s = time.time()
     readiness = fetch(url, "/readyz", trust=trust)
     if readiness is None:

@@ -1,4 +1,8 @@
-"""`lastgood history`: shows recent releases, updates, rollbacks and faults."""
+"""`lastgood history`: shows recent releases, updates, rollbacks and faults.
+
+An entry is a `lastgood.Happening`, whose field names are released: `what` is its description, `spaces` counts the
+affected spaces, `named` lists some of them, and `undone` counts the reverted changes.
+"""
 
 from __future__ import annotations
 

@@ -368,7 +368,7 @@ def _wait_until_ready(
     """Waits for readiness in short steps, so that Ctrl-C takes effect immediately.
 
     Errors in the connections between nodes are printed as they occur. The nodes keep retrying, but such errors are
-    rarely temporary.
+    rarely temporary. With `installed`, it also waits for snapshot transfers to finish.
     """
     started_s = time.monotonic()
     reported_ids = set[str]()

@@ -75,7 +75,7 @@ def _check_new_id(new_id: str, survivor: Survivor) -> None:
         raise click.UsageError(
             f"--as {new_id}: the directory already belongs to a cluster with that ID{hint}, or choose another ID"
         )
-    with as_usage_error(ConfigError, what=f"--as {new_id}: "):
+    with as_usage_error(ConfigError, message_prefix=f"--as {new_id}: "):
         NodeConfig(id=survivor.node_id, cluster_id=new_id, data="data")  # The constructor validates the ID.
 
 

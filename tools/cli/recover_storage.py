@@ -1,8 +1,8 @@
 """Makes a stopped node the only member of a new cluster, after its cluster has lost quorum.
 
-Recovery appends two ordinary entries to the node's journal: one that renames the cluster and advances its counters, and
-a configuration with only this member. The node is then a quorum on its own, so at its next start it commits and applies
-its entire journal, including entries that were never acknowledged.
+Recovery appends two ordinary entries to the node's journal: a `RefoundOp`, which renames the cluster and advances its
+counters, and a configuration with only this member. The node is then a quorum on its own, so at its next start it
+commits and applies its entire journal, including entries that were never acknowledged.
 
 The identity file is changed first and the configuration is appended last. If recovery is interrupted in between, the
 old members reject the node, it has no quorum and serves nothing, and the command can be run again.

@@ -155,7 +155,7 @@ def repair(
     # Fail quickly if no node responds. The repair itself waits longer, so that it survives an election.
     client.run(lambda store: store.cluster())
     try:
-        report = replace(client, unreachable_s=client.timeout_s).run(run_with_notes, doing="checking spaces")
+        report = replace(client, unreachable_s=client.timeout_s).run(run_with_notes, status_message="checking spaces")
     except KeyboardInterrupt:
         if not dry_run:
             click.echo("spaces that were saved keep their changes; run the command again to resume", err=True)

@@ -2,6 +2,9 @@
 
 The arguments select one of three kinds of rollback: of one space, of many spaces in bulk, or of selected spaces and
 fields.
+
+The field names of `SpacesRolledBack` are released. `seen` counts the examined spaces, `made` those created after the
+target moment, and `writes` the undone changes. `without` lists the matches that have no good state.
 """
 
 from __future__ import annotations
@@ -363,7 +366,7 @@ def _run_rollback(
             raise failure_with_notes(error, local=client.local) from None
 
     try:
-        return client.run(work_with_notes, doing=activity)
+        return client.run(work_with_notes, status_message=activity)
     except KeyboardInterrupt:
         if dry_run:
             raise

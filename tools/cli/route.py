@@ -91,7 +91,7 @@ def rollback(client: Client, service: str, spaces: bool, reason: str) -> None:
     if not spaces:
         _run_and_print_route(client, lambda store: store.routes.rollback(service))
         return
-    report = client.run(lambda store: store.routes.take_back(service, reason), doing=f"rolling {service} back")
+    report = client.run(lambda store: store.routes.take_back(service, reason), status_message=f"rolling {service} back")
     space_count = f"{report.spaces:,} space{'' if report.spaces == 1 else 's'}"
     text = f"all users are routed to {report.version}: {space_count} rolled back"
     if report.writes is not None:
@@ -236,7 +236,7 @@ def render_nginx(
         raise click.UsageError("--watch and --reload need --output")
     if output is not None and os.path.exists(output) and not os.path.isfile(output):
         raise click.UsageError(f"--output {output} is not a regular file; omit --output to print the route")
-    with as_usage_error(ValueError, what="--reload: "):
+    with as_usage_error(ValueError, message_prefix="--reload: "):
         if reload_command is not None and not shlex.split(reload_command):
             raise ValueError("the command is empty")
     variables: dict[str, str] = {}
@@ -267,7 +267,8 @@ def render_nginx(
 
     try:
         client.run(
-            render_route, doing=f"waiting for changes to route {service}; press Ctrl-C to stop" if watch else None
+            render_route,
+            status_message=f"waiting for changes to route {service}; press Ctrl-C to stop" if watch else None,
         )
     except KeyboardInterrupt:
         return

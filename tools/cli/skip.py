@@ -152,7 +152,7 @@ def _report_lines(response: answers.SkippedEntry, dry_run: bool) -> list[str]:
     else:
         tense = "would be" if dry_run else "is"
     summary = f"entry {entry} {tense} skipped"
-    if response.named:
+    if response.named:  # descriptions of the entry's first operations
         summary += f": {', '.join(response.named)}"
         if response.operations > len(response.named):
             summary += f" and {response.operations - len(response.named)} more"

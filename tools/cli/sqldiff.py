@@ -60,10 +60,10 @@ class UnreadableTable(Exception):
 
 
 def diff_databases(db: apsw.Connection) -> Iterator[RowChange]:
-    """Yields the differences, table by table. Matches rows by primary key, or by rowid if the table has no
-    usable key.
+    """Yields the differences, table by table.
 
-    If the columns of a table have changed, only the common ones are compared.
+    Rows are matched by primary key, or by rowid if the table has no usable key. If the columns of a table have changed,
+    only the common ones are compared.
     """
     for (name,) in list(db.execute(TABLES_QUERY, ("main", BEFORE_SCHEMA))):
         if name.startswith("sqlite_"):

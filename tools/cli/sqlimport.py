@@ -22,7 +22,7 @@ from lastgood_server.tools.cli.sqlformat import quote_identifier
 Row = list[str | None]
 
 FLOAT_DIGITS_MAX: Final = 15  # the number of decimal digits that a float always preserves
-SAMPLE_LINES: Final = 20  # the number of lines that are examined to detect the separator and a title row
+SAMPLE_LINES: Final = 20  # the number of lines that are examined to detect the separator, and a title above the header
 _SEPARATORS: Final = {  # the common separators, each with its name and the commands that select it
     ",": ("commas", "`.import --csv`"),
     ";": ("semicolons", "`.mode csv` and `.separator ;`, without --csv"),
@@ -63,7 +63,10 @@ class SeparatorDetector:
         return preferred if preferred and preferred in first_line else max(_SEPARATORS, key=first_line.count)
 
     def warning(self, separator: str) -> str | None:
-        """Returns advice if `separator` yields a single column although most lines contain a common separator."""
+        """Returns advice if `separator` yields a single column although most lines contain a common separator.
+
+        The caller puts the name of the file before the text.
+        """
         first_line = self._lines[0]
         line_counts = {candidate: sum(candidate in line for line in self._lines) for candidate in _SEPARATORS}
         likely_separator = max(line_counts, key=line_counts.__getitem__)
@@ -90,9 +93,9 @@ def import_csv(
     text_columns: dict[str, str] = {}
     try:
         with db:
-            if columns := dict(db.execute(_COLUMNS_QUERY, (table,))):
-                fitted_rows = _fit_to_width(rows, table, len(columns))
-                _insert(db, table, len(columns), _reject_lossy_values(fitted_rows, columns))
+            if is_any_by_column := dict(db.execute(_COLUMNS_QUERY, (table,))):
+                fitted_rows = _fit_to_width(rows, table, len(is_any_by_column))
+                _insert(db, table, len(is_any_by_column), _reject_lossy_values(fitted_rows, is_any_by_column))
             else:
                 text_columns = _import_into_new_table(db, table, rows, warn)
     except csv.Error as error:

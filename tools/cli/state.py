@@ -1,4 +1,8 @@
-"""`lastgood state …` and `lastgood log`: read, write and compare saved states, and show the history of a field."""
+"""`lastgood state …` and `lastgood log`: read, write and compare saved states, and show the history of a field.
+
+States are transferred as JSON through the store's HTTP client (`door`). The `exact` decoders preserve all digits of
+their numbers.
+"""
 
 from __future__ import annotations
 
@@ -173,7 +177,7 @@ def set_(client: Client, space: str, file: IO[bytes], if_lvc: int | None, create
     """Replace the state of a space with JSON from a file (or - for stdin)."""
     if create and if_lvc is not None:
         raise click.UsageError("--create cannot be combined with --if-lvc, which requires an existing space")
-    with as_usage_error(ValueError, what=f"{file.name}: "):
+    with as_usage_error(ValueError, message_prefix=f"{file.name}: "):
         body = decode_text(file.read()).encode()
 
     async def replace(store: lastgood.Store) -> Written:

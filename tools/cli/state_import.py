@@ -77,7 +77,7 @@ def import_(client: Client, file: IO[bytes], key: str | None, value: str | None,
     try:
         if file.seekable():
             importer.check(file, layout)
-        client.run(run, doing="importing")
+        client.run(run, status_message="importing")
     except BadDocument as error:
         raise Failure(
             f"{error}; {importer.counts}", code="bad_request", **msgspec.structs.asdict(importer.counts)

@@ -26,8 +26,7 @@ from lastgood_server.tools.cli.output import (
     warn,
 )
 from lastgood_server.tools.local_secrets import Secrets
-from lastgood_server.tools.probe import fetch_json as probe
-from lastgood_server.tools.probe import why_not_ready
+from lastgood_server.tools.probe import fetch_json, why_not_ready
 
 DISK_FULL_WARNING_S: Final = 86_400  # A disk that will be full within this time causes a warning.
 KEYS_FULL_RATIO: Final = 0.95  # from here on, one large transaction can exceed the limit
@@ -61,7 +60,7 @@ def status(client: Client) -> None:
     has less history than the others, and REASON explains why retention is shorter than the maximum.
     """
     clusters: dict[str, lastgood.ClusterStatus] = {}
-    open_steps: list[str] = []
+    open_steps: list[str] = []  # descriptions of unfinished fleet-wide operations
     errors_by_cluster: dict[str, str] = {}
     misplaced_spaces: dict[str, lastgood.SpacesFound] = {}
 
@@ -110,7 +109,7 @@ def _is_forming(client: Client, cluster: lastgood.ClusterStatus) -> bool:
     if cluster.identity:
         return False
     for url in client.endpoints:
-        response = probe(url, "/readyz", trust=Secrets(client.cacert))
+        response = fetch_json(url, "/readyz", trust=Secrets(client.cacert))
         if response is None:
             continue
         _, checks = response
@@ -309,11 +308,11 @@ def _warnings(cluster: lastgood.ClusterStatus, trust: Secrets) -> Iterator[str]:
 def _node_warnings(node: lastgood.NodeStatus, trust: Secrets) -> Iterator[str]:
     if node.state == "down" and node.reachable:
         yield f"{node.id}: it runs, but is not ready: {why_not_ready(node.http or '', trust=trust)}"
-    for fault in node.unanswered:
+    for fault in node.unanswered:  # the node's addresses that other members cannot reach
         yield f"{node.id}: {fault}"
     if node.unanswered:
         yield f"{node.id}: if an address is wrong, correct it with `lastgood members update {node.id}`"
-    if node.copy is not None:
+    if node.copy is not None:  # an incoming snapshot transfer
         yield f"{node.id}: {_transfer_text(node.copy)}"
     if history_warning := incomplete_history_text(node):
         yield history_warning

@@ -37,12 +37,12 @@ def new(role: str, name: str, spaces: tuple[str, ...], keys: tuple[str, ...], ou
     """
     secret = new_token()
     restrictions = Prefixes(spaces, keys).words
-    with as_usage_error(ValueError, what=f"{' '.join(restrictions)}: " if restrictions else ""):
+    with as_usage_error(ValueError, message_prefix=f"{' '.join(restrictions)}: " if restrictions else ""):
         line = token_line(secret, role, name, restrictions)
     if out is not None:
         if out.exists():
             raise Failure(f"{out} already exists", code="conflict")
-        with as_usage_error(OSError, what=f"--out {out}: "):
+        with as_usage_error(OSError, message_prefix=f"--out {out}: "):
             write_atomically(out, secret + "\n", mode=0o600)
         document = {"token": None, "file": str(out), "line": line}
         text = line

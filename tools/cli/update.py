@@ -1,4 +1,7 @@
-"""`lastgood update …`: opens, confirms, aborts and shows updates."""
+"""`lastgood update …`: opens, confirms, aborts and shows updates.
+
+A *part* is an update's record for one space. Its *left snapshot* preserves the state that its rollback replaced.
+"""
 
 from __future__ import annotations
 

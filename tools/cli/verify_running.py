@@ -34,7 +34,7 @@ def verify_running(client: Client) -> None:
     """Starts a verification on every endpoint and prints the results. Exits with 1 unless all data is intact."""
     activity = f"checking all data stored on {format_count(len(client.endpoints), 'node')}"
     try:
-        reports = client.query_each_endpoint(partial(_verify_node, client), doing=activity)
+        reports = client.query_each_endpoint(partial(_verify_node, client), status_message=activity)
     except (lastgood.LastgoodError, OSError) as error:
         raise to_failure(error) from None
     is_intact = all(report["whole"] for report in reports)

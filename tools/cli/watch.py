@@ -77,14 +77,14 @@ def watch(
             client.out.line(common_fields | event.facts, _event_text(event))
 
     try:
-        client.run(print_events, doing="waiting for events; press Ctrl-C to stop")
+        client.run(print_events, status_message="waiting for events; press Ctrl-C to stop")
     except KeyboardInterrupt:
         return
 
 
 def _exec_watcher(client: Client, space: str, argv: list[str], every_s: int, unconfirmed: bool) -> NoReturn:
     """Replaces this process with the watcher, which does not need the modules that the CLI has loaded."""
-    job = WatchOptions(
+    options = WatchOptions(
         space,
         argv,
         client.endpoints,
@@ -95,7 +95,7 @@ def _exec_watcher(client: Client, space: str, argv: list[str], every_s: int, unc
         client.out.as_json,
         unconfirmed,
     )
-    watcher_argv = [sys.executable, "-P", "-m", WatchOptions.__module__, json_text(job._asdict())]
+    watcher_argv = [sys.executable, "-P", "-m", WatchOptions.__module__, json_text(options._asdict())]
     os.execv(sys.executable, watcher_argv)
 
 

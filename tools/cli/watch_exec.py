@@ -110,12 +110,12 @@ class FailoverClient:
     It abandons a hung node but waits for a slow one, following the policy in `lastgood/connection/liveness.py`.
     """
 
-    def __init__(self, job: WatchOptions) -> None:
-        self._job = job
-        self._urls = job.endpoints
+    def __init__(self, options: WatchOptions) -> None:
+        self._options = options
+        self._urls = options.endpoints
         self._url_index = 0
         self._connection: http.client.HTTPConnection | None = None
-        self._stall_s = min(STALL_S, job.timeout_s)
+        self._stall_s = min(STALL_S, options.timeout_s)
 
     def get_json(self, path: str, **query: object) -> Any:
         """Requests a JSON document at a path relative to the URL of the space. Raises NoUsableNode or Refused."""
@@ -130,7 +130,7 @@ class FailoverClient:
         NoUsableNode or Refused.
         """
         start_offset = file.tell()
-        target = f"/v1/spaces/{self._job.space}{path}?{urlencode(query)}"
+        target = f"/v1/spaces/{self._options.space}{path}?{urlencode(query)}"
         last_error: Exception | None = None
         attempts_left = len(self._urls) + 1
         was_redirected = False
@@ -152,7 +152,7 @@ class FailoverClient:
                 try_next_node = True
                 if redirect_urls and not was_redirected:
                     # Keep the configured endpoints, which can redirect again if these addresses change.
-                    self._urls = [*redirect_urls, *self._job.endpoints]
+                    self._urls = [*redirect_urls, *self._options.endpoints]
                     self._url_index = 0
                     attempts_left = len(redirect_urls)
                     was_redirected = True
@@ -167,7 +167,7 @@ class FailoverClient:
             if try_next_node:
                 self._url_index += 1
         if isinstance(last_error, TimeoutError):  # if all nodes seem to hang, the network may be slow
-            self._stall_s = min(2 * self._stall_s, self._job.timeout_s)
+            self._stall_s = min(2 * self._stall_s, self._options.timeout_s)
         raise NoUsableNode(f"{self._url}: {str(last_error) or type(last_error).__name__}")
 
     @property
@@ -176,8 +176,10 @@ class FailoverClient:
 
     def _may_contact(self, url: str) -> bool:
         """Without TLS, a token may be sent only to hosts that the user specified (see `may_receive_token`)."""
-        configured_hosts = {urlsplit(endpoint).hostname for endpoint in self._job.endpoints}
-        return self._job.token_file is None or url.startswith("https:") or urlsplit(url).hostname in configured_hosts
+        configured_hosts = {urlsplit(endpoint).hostname for endpoint in self._options.endpoints}
+        return (
+            self._options.token_file is None or url.startswith("https:") or urlsplit(url).hostname in configured_hosts
+        )
 
     def close(self) -> None:
         if self._connection is not None:
@@ -188,8 +190,8 @@ class FailoverClient:
         self._connection = self._connection or self._new_connection()
         self._connection.response_class = self._new_response  # type: ignore[assignment]
         headers = {"Want-Content-Digest": "sha-256=1"}
-        if self._job.token_file is not None:
-            with open(self._job.token_file, "rb") as token_file:
+        if self._options.token_file is not None:
+            with open(self._options.token_file, "rb") as token_file:
                 headers["Authorization"] = f"Bearer {decode_text(token_file.read()).strip()}"
         self._connection.request("GET", target, headers=headers)
         response = self._connection.getresponse()
@@ -214,7 +216,7 @@ class FailoverClient:
 
     def _should_keep_waiting(self, silent_s: float) -> bool:
         """Returns whether a silent node is merely slow: the timeout has not passed, and it responds to a probe."""
-        if silent_s >= self._job.timeout_s:
+        if silent_s >= self._options.timeout_s:
             return False
         try:
             with closing(self._new_connection()) as probe:
@@ -229,7 +231,7 @@ class FailoverClient:
         port = parts.port
         if parts.scheme == "http":
             return http.client.HTTPConnection(host, port, timeout=self._stall_s)
-        tls_context = ssl.create_default_context(cafile=self._job.cafile)
+        tls_context = ssl.create_default_context(cafile=self._options.cafile)
         return http.client.HTTPSConnection(host, port, timeout=self._stall_s, context=tls_context)
 
 
@@ -252,10 +254,10 @@ class PartialDownload(NamedTuple):
 class Watcher:
     """Keeps the newest state in a file, and runs the command until it has succeeded with that state."""
 
-    def __init__(self, job: WatchOptions, directory: str) -> None:
-        self._job = job
-        self._path = os.path.join(directory, job.space)
-        self._client = FailoverClient(job)
+    def __init__(self, options: WatchOptions, directory: str) -> None:
+        self._options = options
+        self._path = os.path.join(directory, options.space)
+        self._client = FailoverClient(options)
         self._partial: PartialDownload | None = None
         self._downloaded_version: Version | None = None
         self._downloaded_digest: str | None = None
@@ -282,12 +284,12 @@ class Watcher:
     def _target_version(self) -> Version | None:
         """Returns the version that the command should have, or None if the space has never been written.
 
-        During an update, this is the version from before the update, unless the job accepts unconfirmed states.
+        During an update, this is the version from before the update, unless --unconfirmed is set.
         """
         space = self._client.get_json("")
         uid = space["uid"]
         lvc = space["lvc"]
-        if space["state"] == "active" or self._job.unconfirmed:
+        if space["state"] == "active" or self._options.unconfirmed:
             if not lvc and not space["size"]:
                 return None
             return Version(uid, lvc, etag=f'"{uid}-{space["epoch"]}-{lvc}"')
@@ -303,7 +305,7 @@ class Watcher:
     def _snapshot_before(self, update: Any) -> int:
         """Returns the ID of the snapshot that was taken when an update was opened."""
         for entry in update["spaces"]:
-            if entry["space"] == self._job.space:
+            if entry["space"] == self._options.space:
                 return int(entry["snapshot"])
         # A bulk update does not list its spaces.
         moment = self._client.get_json("/moment", at=f"update:{update['label']}")
@@ -363,14 +365,14 @@ class Watcher:
 
     def _run_command(self) -> None:
         """Runs the command with the path of the file as its last argument, and waits for it to exit."""
-        job = self._job
+        options = self._options
         version = self._downloaded_version
         started_s = time.monotonic()
         # A failed command may have had a partial effect, so even the previously delivered state then counts as new.
         self._delivered_digest = None
         size = os.path.getsize(self._path)
         process = subprocess.Popen(
-            [*job.command, self._path], stdin=subprocess.DEVNULL, stdout=sys.stderr if job.as_json else None
+            [*options.command, self._path], stdin=subprocess.DEVNULL, stdout=sys.stderr if options.as_json else None
         )
         try:
             status = process.wait()
@@ -383,26 +385,31 @@ class Watcher:
             self._failure_count = 0
         else:
             self._failure_count += 1
-            backoff_s = job.every_s * 2.0 ** min(self._failure_count, 16)  # a larger exponent could overflow
+            backoff_s = options.every_s * 2.0 ** min(self._failure_count, 16)  # a larger exponent could overflow
             self._retry_at_s = time.monotonic() + min(RETRY_DELAY_S_MAX, backoff_s)
         elapsed_s = round(time.monotonic() - started_s, 3)
-        document = {"space": job.space, "lvc": version and version.lvc, "size": size, "sha256": self._downloaded_digest}
-        if job.as_json:
+        document = {
+            "space": options.space,
+            "lvc": version and version.lvc,
+            "size": size,
+            "sha256": self._downloaded_digest,
+        }
+        if options.as_json:
             print_line(json.dumps({**document, "exit_status": status, "took_s": elapsed_s}))
         else:
             outcome = "done" if status == 0 else f"exit status {status}, will retry"
-            print_line(f"{job.space}: lvc {document['lvc']}, {size} bytes: {outcome}")
+            print_line(f"{options.space}: lvc {document['lvc']}, {size} bytes: {outcome}")
 
 
 def print_line(text: str, stream: IO[str] | None = None) -> None:
     print(text, file=stream or sys.stdout, flush=True)
 
 
-def watch(job: WatchOptions) -> None:
+def watch(options: WatchOptions) -> None:
     """Polls the space forever. A persistent problem is reported only once, because it may last for days."""
     reported_problem = ""
     with tempfile.TemporaryDirectory(prefix="lastgood-") as directory:
-        watcher = Watcher(job, directory)
+        watcher = Watcher(options, directory)
         while True:
             started_s = time.monotonic()
             problem = ""
@@ -417,7 +424,7 @@ def watch(job: WatchOptions) -> None:
             if problem != reported_problem:
                 print_line(problem + detail if problem else "resumed", sys.stderr)
                 reported_problem = problem
-            time.sleep(max(0.0, started_s + job.every_s - time.monotonic()))
+            time.sleep(max(0.0, started_s + options.every_s - time.monotonic()))
 
 
 def main() -> None:

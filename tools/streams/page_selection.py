@@ -1,7 +1,8 @@
 """Selects the pages of a snapshot to send: those that differ from a base, or else all that are not zero.
 
-Digests are read from a cluster or a backup, in ascending batches of rows. A row has the digests of one leaf of 256
-pages. The batches are compared as they arrive, and the result takes one bit per page, so little memory is needed.
+Digests are read from a cluster or a backup, in ascending batches of rows. A row has the digests of one leaf of the
+Merkle tree, which covers 256 pages. The batches are compared as they arrive, and the result takes one bit per page, so
+little memory is needed.
 """
 
 from __future__ import annotations
@@ -76,13 +77,13 @@ class PageSet:
         mask = np.unpackbits(np.frombuffer(self._bitmaps[position], np.uint8))
         return np.flatnonzero(mask).astype(np.int64) + self._leaves[position] * LEAF_PAGES
 
-    def frames(self, frame_pages: int, first: int = 0) -> Iterator[tuple[int, npt.NDArray[np.int64]]]:
-        """Yields (number, pages) for each frame from `first` on. All but the last have `frame_pages` pages."""
-        skipped_pages = first * frame_pages
+    def frames(self, frame_pages: int, first_frame: int = 0) -> Iterator[tuple[int, npt.NDArray[np.int64]]]:
+        """Yields (number, pages) for each frame from `first_frame` on. All but the last have `frame_pages` pages."""
+        skipped_pages = first_frame * frame_pages
         first_position = max(0, int(np.searchsorted(self._pages_before, skipped_pages, side="right")) - 1)
         pending_arrays: list[npt.NDArray[np.int64]] = []
         pending_count = 0
-        number = first
+        number = first_frame
         for position in range(first_position, len(self._leaves)):
             pages = self.pages(position)
             if position == first_position:

@@ -42,10 +42,10 @@ def fallback_max_pages(size: int, page_size: int) -> int:
 
 
 class StreamSource(Protocol):
-    """A readable stream, or a chain of streams that is read as one. `head` describes the final state."""
+    """A readable stream, or a chain of streams that is read as one. `header` describes the final state."""
 
     @property
-    def head(self) -> StreamHead: ...
+    def header(self) -> StreamHead: ...
     @property
     def identity(self) -> bytes: ...
     @property
@@ -56,9 +56,10 @@ class StreamSource(Protocol):
     def max_pages(self) -> int: ...
     @property
     def byte_counter(self) -> ByteCounter: ...
-    def items(self, first: int) -> AsyncGenerator[Pages | StateEnd, None]:
-        """Yields the frames up to the verified end, starting no later than `first` if it has them. Raises
-        DamagedStream.
+    def items(self, first_frame: int) -> AsyncGenerator[Pages | StateEnd, None]:
+        """Yields the frames up to the verified end, starting no later than `first_frame` if it has them.
+
+        Raises DamagedStream.
         """
         ...
 
@@ -66,12 +67,12 @@ class StreamSource(Protocol):
 class SingleStreamSource:
     """The base class for sources that read a single stream."""
 
-    def __init__(self, head: StreamHead, identity: bytes) -> None:
-        self.head = head
+    def __init__(self, header: StreamHead, identity: bytes) -> None:
+        self.header = header
         self.identity = identity
-        self.total_frames = head.frames
-        self.total_bytes = head.total_bytes
-        self.max_pages = fallback_max_pages(head.size, head.page_size)
+        self.total_frames = header.frames
+        self.total_bytes = header.total_bytes
+        self.max_pages = fallback_max_pages(header.size, header.page_size)
         self.byte_counter = ByteCounter()
 
 
@@ -79,12 +80,12 @@ class ClusterSource(SingleStreamSource):
     """Reads a stream directly from a cluster, without encoding or compressing it."""
 
     def __init__(self, outgoing: OutgoingStream) -> None:
-        super().__init__(outgoing.head, outgoing.identity)
+        super().__init__(outgoing.header, outgoing.identity)
         self._outgoing = outgoing
 
-    async def items(self, first: int) -> AsyncGenerator[Pages | StateEnd, None]:
-        size = self.head.size
-        async for pages in read_frames(self._outgoing, lambda frame: Pages(frame, size), first=first):
+    async def items(self, first_frame: int) -> AsyncGenerator[Pages | StateEnd, None]:
+        size = self.header.size
+        async for pages in read_frames(self._outgoing, lambda frame: Pages(frame, size), first_frame=first_frame):
             self.byte_counter.nbytes += len(pages.frame.data)
             self._outgoing.byte_counter.nbytes += len(pages.frame.data)
             yield pages
@@ -95,26 +96,26 @@ class ByteSource(SingleStreamSource):
     """Reads a stream from a file or a pipe."""
 
     def __init__(
-        self, decoder: StreamDecoder, head: StreamHead, file: BufferedReader, byte_counter: ByteCounter
+        self, decoder: StreamDecoder, header: StreamHead, file: BufferedReader, byte_counter: ByteCounter
     ) -> None:
-        super().__init__(head, decoder.identity)
+        super().__init__(header, decoder.identity)
         self._decoder = decoder
         self._file = file
         self.byte_counter = byte_counter
 
     @classmethod
     async def open(cls, descriptor: int) -> ByteSource:
-        """Reads the head of a stream. Raises DamagedStream, OSError."""
+        """Reads the header of a stream. Raises DamagedStream, OSError."""
         return await cls._open_stream(os.fdopen(descriptor, "rb", closefd=False))
 
     @classmethod
     async def _open_stream(cls, file: BufferedReader) -> ByteSource:
         decoder = StreamDecoder()
         byte_counter = ByteCounter()
-        head = await asyncio.to_thread(_read_frame, decoder, file, byte_counter, 0)
-        if not isinstance(head, StreamHead):
+        header = await asyncio.to_thread(_read_frame, decoder, file, byte_counter, 0)
+        if not isinstance(header, StreamHead):
             raise DamagedStream("the stream does not begin with a header")
-        return cls(decoder, head, file, byte_counter)
+        return cls(decoder, header, file, byte_counter)
 
     async def next_stream(self) -> ByteSource | None:
         """Returns the next stream in the file or pipe, or None at its end. Raises DamagedStream or OSError."""
@@ -125,29 +126,29 @@ class ByteSource(SingleStreamSource):
             await asyncio.to_thread(_read_frame, self._decoder, self._file, self.byte_counter, 0)
         return None
 
-    async def items(self, first: int) -> AsyncGenerator[Pages | StateEnd, None]:
+    async def items(self, first_frame: int) -> AsyncGenerator[Pages | StateEnd, None]:
         while True:
-            frame = await asyncio.to_thread(_read_frame, self._decoder, self._file, self.byte_counter, first)
+            frame = await asyncio.to_thread(_read_frame, self._decoder, self._file, self.byte_counter, first_frame)
             if isinstance(frame, EndFrame):
-                yield StateEnd(self.head.size)
+                yield StateEnd(self.header.size)
                 return
             if isinstance(frame, PageFrame):
-                yield Pages(frame, self.head.size)
+                yield Pages(frame, self.header.size)
 
 
 def _read_frame(
-    decoder: StreamDecoder, file: BinaryIO, byte_counter: ByteCounter, first: int
+    decoder: StreamDecoder, file: BinaryIO, byte_counter: ByteCounter, first_frame: int
 ) -> StreamHead | PageFrame | EndFrame:
-    """Reads the next frame with blocking I/O. If the file is seekable, page frames before `first` are skipped."""
+    """Reads the next frame with blocking I/O. If the file is seekable, page frames before `first_frame` are skipped."""
     while True:
         raw = file.read(FRAME.size)
         if not raw:
             raise TruncatedStream("the stream is truncated: its end marker is missing")
         frame = decode_frame_head(raw)
         byte_counter.nbytes += len(raw)
-        if frame.kind == PAGES_FRAME and frame.number < first and file.seekable():
-            file.seek(frame.packed_bytes, os.SEEK_CUR)
+        if frame.kind == PAGES_FRAME and frame.number < first_frame and file.seekable():
+            file.seek(frame.body_bytes, os.SEEK_CUR)
             continue
-        body = file.read(frame.packed_bytes)
+        body = file.read(frame.body_bytes)
         byte_counter.nbytes += len(body)
         return decoder.take(frame, body)

@@ -285,8 +285,8 @@ def test_unusable_partial_backup_is_rewritten(user: User) -> None:
                 await folder.put(f"{backup_prefix('anew', begun.intent.id)}part-00000000", raw)
 
         asyncio.run(broken_off())
-        assert user.json("backup", "run", folder.place, "anew")["went_on"]
-        assert all(one["ok"] for one in user.json("backup", "verify", folder.place))
+        assert user.json("backup", "run", folder.location, "anew")["went_on"]
+        assert all(one["ok"] for one in user.json("backup", "verify", folder.location))
 
 
 def test_resuming_a_backup_refreshes_its_start_time(user: User) -> None:

@@ -232,7 +232,7 @@ class History:
             if chain[0].base is not None:
                 return None
             source = Chain([await open_parts(repository.objects, one.prefix) for one in chain])
-            content, page_size = bytearray(), source.head.page_size
+            content, page_size = bytearray(), source.header.page_size
             async for item in source.items(0):
                 content = content.ljust(item.size, b"\0")
                 if isinstance(item, Pages):

@@ -26,9 +26,9 @@ def outgoing(of: StreamHead) -> OutgoingStream:
 async def test_concurrent_uploads_of_different_streams_do_not_mix(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """One is there whole, and the other says why it isn't. Both would have said that they are there."""
 
-    async def encoded(of: OutgoingStream, _codec: PageCodec, first: int) -> AsyncIterator[tuple[int, bytes]]:
-        for number, frame in enumerate(frames(of.head)[1:-1]):
-            if number >= first:
+    async def encoded(of: OutgoingStream, _codec: PageCodec, first_frame: int) -> AsyncIterator[tuple[int, bytes]]:
+        for number, frame in enumerate(frames(of.header)[1:-1]):
+            if number >= first_frame:
                 yield number, frame
 
     monkeypatch.setattr(parts, "encoded_frames", encoded)

@@ -24,7 +24,7 @@ class Killed(Exception):
 class Memory:
     """Objects of a bucket whose requests take their turns by chance, and a client that dies after so many of them."""
 
-    place = "memory"
+    location = "memory"
 
     def __init__(self, kept: dict[str, bytes], chance: random.Random, requests: int = 10_000) -> None:
         self.kept = kept
