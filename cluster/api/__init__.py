@@ -7,4 +7,7 @@ number of connections and how long a client may stall one.
 
 Where both layers meet, `request` and `response` are aiohttp's objects. `args` (a `Request`) and `answer` (an `Answer`)
 are their transport-independent counterparts, which the service receives and returns.
+
+As in HTTP/1.1, the *head* of a request or response is its first line together with its headers. A *problem* is the JSON
+body of an error response (RFC 9457). A *tick* is one iteration of the event loop.
 """

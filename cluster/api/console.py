@@ -80,6 +80,7 @@ def serve_console(request: web.BaseRequest, path: str) -> web.Response | None:
         raise ProblemError("not_found", f"there is no resource {path[:200]}")
     headers = {**HEADERS, "ETag": file.etag}
     if_none_match = request.headers.get("If-None-Match")
+    # The condition fails if the browser already has this version of the file.
     if if_none_match is not None and not if_none_match_holds(if_none_match, file.etag):
         return web.Response(status=304, headers=headers)
     return web.Response(body=file.body, headers={**headers, "Content-Type": file.content_type})

@@ -1,6 +1,6 @@
 """Verifies that a forwarded request comes from a member of the cluster.
 
-Each process generates a secret and sends it in the hello of its Raft connections, so only members learn it. With TLS,
+Each process generates a secret and sends it in the Raft handshake (`Hello.run`), so only members learn it. With TLS,
 it is sent only to a peer whose certificate names the expected node. A forwarding node proves that it knows the
 receiver's secret, so a client gains nothing by imitating the forwarding header.
 

@@ -52,7 +52,7 @@ class Router:
         node = self._root
         names = []
         for segment in operation.path.split("/")[1:]:
-            if segment == REST:
+            if segment == REST:  # a parameter that captures the rest of the path
                 names.append(segment[1:-1])
                 node.captures_rest = True
             elif segment.startswith("{"):

@@ -90,7 +90,7 @@ async def serve(
         port,
         tls=tls,
         handshake_s=options.handshake_s,
-        greeting_max=server.connections_max,
+        handshakes_max=server.connections_max,
         backlog=1024,
     )
     configure_tcp_keepalive(listener)

@@ -18,6 +18,7 @@ TOO_SLOW_COMMENT: Final = b": too slow: events that were not sent are no longer 
 
 
 def wants_events(request: web.BaseRequest) -> bool:
+    """Returns whether the Accept header requests server-sent events."""
     return any(
         part.split(";")[0].strip().lower() == EVENTS_TYPE
         for value in request.headers.getall("Accept", [])

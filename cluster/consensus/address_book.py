@@ -40,9 +40,9 @@ class AddressBook:
 
     def refresh(self) -> None:
         self._peers = {
-            name: peer
-            for name, member in sorted(self._contacts().items())
-            if (peer := self._resolve(name, member)) is not None
+            member_id: peer
+            for member_id, member in sorted(self._contacts().items())
+            if (peer := self._resolve(member_id, member)) is not None
         }
         config = self._config
         configuration = self._configuration()
@@ -57,14 +57,14 @@ class AddressBook:
                 "member.other_addresses", reason=f"the cluster knows this node at {addresses}, unlike `peers`; {remedy}"
             )
 
-    def _resolve(self, name: str, member: MemberRecord | None) -> Peer | None:
-        configured_peer = self._configured_peers.get(name)
+    def _resolve(self, member_id: str, member: MemberRecord | None) -> Peer | None:
+        configured_peer = self._configured_peers.get(member_id)
         if member is None or not member.raft:
             return configured_peer
-        is_initial_member = not member.since
+        is_initial_member = not member.since  # 0 unless the member was added or updated later
         if is_initial_member and configured_peer is not None:
             return configured_peer
-        return Peer(name, member.raft, member.bulk, member.http)
+        return Peer(member_id, member.raft, member.bulk, member.http)
 
     def configured_members(self) -> list[Peer]:
         """Returns all members in the configuration file, including this node."""

@@ -39,14 +39,13 @@ class CoreState:
         # Member ID -> its Raft, bulk and HTTP addresses in this node's configuration file.
         self.addresses: Mapping[str, tuple[str, str, str]] = {}
         self.wall_ms: Callable[[], int] = lambda: 0  # for timestamps and new terms, never for timeouts
-        self.on_members: Callable[[], None] | None = None  # called when members or contacts change
-        # While the state is invalid, this node does not apply entries, serve reads or campaign.
+        self.on_members: Callable[[], None] | None = None  # called when `Membership.contacts` may have changed
+        # While the state is invalid (corrupt or diverged), this node does not apply entries, serve reads or campaign.
         self.state_invalid = state_invalid
         self.is_disk_full = False  # the disk is too full for commands that need space, so another node should lead
         self.append_refused_at = float("-inf")  # when this node last refused entries for lack of disk space
-        self.unsent_status: FollowerStatus | None = (
-            None  # this node's status, which the next acknowledgement carries to the leader
-        )
+        # This node's status, which the next acknowledgement carries to the leader.
+        self.unsent_status: FollowerStatus | None = None
         self._term_opening_entry = (0, 0)  # (term, index) of the command that `open_term` appended
 
     def peer(self, peer_id: str) -> Progress:
@@ -61,16 +60,17 @@ class CoreState:
 
         A sole voter is a quorum, so the engine commits its entries before they are synced.
         """
-        commit = self.engine.commit
-        if commit > self.journal.durable_index and self.engine.is_leader:
-            return min(commit, max(self.journal.durable_index, self.engine.applied))
-        return commit
+        commit_index = self.engine.commit
+        if commit_index > self.journal.durable_index and self.engine.is_leader:
+            return min(commit_index, max(self.journal.durable_index, self.engine.applied))
+        return commit_index
 
     def has_committed_in_its_term(self) -> bool:
         """True once an entry of the current term is committed, including the command of `open_term` if any."""
-        commit = self.visible_commit()
+        commit_index = self.visible_commit()
         return (
-            self.journal.term_at(commit) == self.engine.term and (self.engine.term, commit) >= self._term_opening_entry
+            self.journal.term_at(commit_index) == self.engine.term
+            and (self.engine.term, commit_index) >= self._term_opening_entry
         )
 
     def send_immediately(self, peer: Progress, message: RaftMessage) -> None:

@@ -5,7 +5,7 @@ appends and commits bypass it (see `ConsensusCore._try_fast_append` and `Engine.
 
 `Overrides` replaces four of its behaviours:
 - A node campaigns only after PreVote.
-- Apply runs in bounded slices, and executes each command once.
+- Apply runs in bounded time slices, and executes each command once.
 - Appends are subject to flow control, and members that need a snapshot receive none.
 - Commands are never forwarded to the leader.
 """
@@ -59,10 +59,10 @@ class DumpStub:
     def cancelTransmisstion(self, _node: object) -> None: ...  # the library's spelling
 
     def serialize(self, *_: object) -> None:
-        raise FailStop("the engine dumps by itself")
+        raise FailStop("the engine must not write its own snapshot")
 
     def getTransmissionData(self, _node: object) -> None:
-        raise FailStop("the engine sends a dump by itself")
+        raise FailStop("the engine must not send its own snapshot")
 
     def setTransmissionData(self, serialized: object) -> bool:
         return serialized is not None and self.base is not None
@@ -70,7 +70,7 @@ class DumpStub:
     def deserialize(self) -> tuple[Any, ...]:
         """Returns (state, last entry, previous entry, members). Only the entries are used."""
         if self.base is None:
-            raise FailStop("a dump is loaded that nobody installed")
+            raise FailStop("the engine must not load a snapshot that has not been installed")
         entry = (b"", self.base.index, self.base.term)
         return None, entry, entry, ()
 
@@ -102,6 +102,7 @@ class Engine:
         self._own_node = own_node
         self._journal = journal
         self._incarnations: dict[PeerNode, str] = {}
+        # `raw` is the library's SyncObj.
         self.raw: Any = _engine_class(module, io, journal, overrides)(
             own_node,
             other_nodes,
@@ -159,6 +160,7 @@ class Engine:
 
     @property
     def commit(self) -> int:
+        """The commit index."""
         return int(self.raw._SyncObj__raftCommitIndex)
 
     @commit.setter
@@ -167,6 +169,7 @@ class Engine:
 
     @property
     def applied(self) -> int:
+        """The index of the last applied entry."""
         return int(self.raw._SyncObj__raftLastApplied)
 
     @applied.setter
@@ -276,6 +279,7 @@ class Engine:
             )
 
     def hurry_election(self, deadline: float) -> None:
+        """Makes the election timer expire no later than `deadline`."""
         self.raw._SyncObj__raftElectionDeadline = min(self.raw._SyncObj__raftElectionDeadline, deadline)
 
     def postpone_election(self, deadline: float) -> None:
@@ -287,6 +291,8 @@ class Engine:
 
     def set_members(self, voters: dict[PeerNode, str], learners: dict[PeerNode, str]) -> None:
         """Sets the other members and their incarnations. A member's progress is reset if its incarnation changes.
+
+        An incarnation is the ID of a member's data directory.
 
         Voters count in elections and commits. Learners, which the library calls read-only nodes, only receive entries.
         """
@@ -347,7 +353,7 @@ def _engine_class(module: Any, io: CoreIO, journal: JournalAdapter, overrides: O
             return False  # the next append carries the commit index, or the next tick of the core does
 
         def _SyncObj__doApplyCommand(self, command: bytes) -> None:
-            raise FailStop("the engine applies by itself", length=len(command))
+            raise FailStop("the engine must not apply commands itself", length=len(command))
 
         def _SyncObj__sendAppendEntries(self) -> None:
             send_appends(super()._SyncObj__sendAppendEntries)
@@ -358,6 +364,6 @@ def _engine_class(module: Any, io: CoreIO, journal: JournalAdapter, overrides: O
         def _SyncObj__tryLogCompaction(self) -> None: ...  # the core compacts the journal after its own checkpoints
 
         def _applyCommand(self, command: bytes, callback: object, commandType: object = None) -> None:
-            raise FailStop("a command in the engine's own queue", length=len(command))
+            raise FailStop("commands must not enter the engine's own queue", length=len(command))
 
     return HardenedSyncObj

@@ -1,8 +1,10 @@
 """Verifies the installed PySyncObj, and loads private copies of its main module.
 
-Each core executes its own copy of `pysyncobj/syncobj.py`, whose globals hold that core's clock, randomness and journal.
+Each `ConsensusCore` executes its own copy of `pysyncobj/syncobj.py`, with its clock, randomness and journal as globals.
 The library that other code imports is therefore not patched. The adapter relies on private names, so the library's
 version and hash must be exactly those that it was tested with.
+
+PySyncObj is called the *engine*, and the *adapter* is engine.py. This module is unrelated to the guards of the SDK.
 """
 
 from __future__ import annotations
@@ -65,7 +67,7 @@ class _ForbiddenPickle:
     """Replaces the engine's pickle module and fails on any use, because only raw bytes may be sent or stored."""
 
     def __getattr__(self, name: str) -> NoReturn:
-        raise FailStop("the engine asked for pickle", function=name)
+        raise FailStop("the engine must not use pickle", function=name)
 
 
 class _NoPoller:
@@ -130,4 +132,4 @@ def load_engine(*, now: Callable[[], float], random: Callable[[], float], journa
 
 
 def _never_sleep(seconds: float) -> NoReturn:
-    raise FailStop("the engine wanted to sleep", seconds=seconds)
+    raise FailStop("the engine must not sleep", seconds=seconds)

@@ -7,8 +7,8 @@ snapshot transfer (cluster/transfer). The receiving node is in one of three stat
 - Fetching: `_fetching` is set, and a transfer is running. There is at most one at a time.
 - Installed: the state machine has the snapshot at `_installed_base`, but the log does not continue from it yet.
 
-The engine learns of a snapshot only after it is verified, durable and installed. Until then, the node is an ordinary
-lagging follower (see S1, S3, S15 and S17 in docs/internals/raft.md).
+PySyncObj learns of a snapshot only after it is verified, durable and installed. Until then, the node is an ordinary
+lagging follower (see defects S1, S3, S15 and S17 in docs/internals/raft.md).
 """
 
 from __future__ import annotations
@@ -112,7 +112,9 @@ class Installer:
             return core.flow.send_heartbeat(peer)
         base = core.machine.checkpoint_base()
         if base is None or base.index < core.journal.first_index:
-            raise FailStop("the journal was cut before the checkpoint was durable", first=core.journal.first_index)
+            raise FailStop(
+                "the journal was compacted before the checkpoint was durable", first=core.journal.first_index
+            )
         peer.snapshot_offered_at = now
         peer.last_sent_index = base.index
         request: InstallSnapshot = {
@@ -221,7 +223,7 @@ class Installer:
         finally:
             core.wire.append_context = None
             core.engine.dump.base = None
-        # The engine ignores errors while it loads a snapshot, and acknowledges it anyway (S3 in raft.md).
+        # The engine ignores errors while it loads a snapshot, and acknowledges it anyway (defect S3 in raft.md).
         if core.engine.applied != base.index or core.journal.last_index < base.index:
             raise FailStop("a snapshot did not load", index=base.index, applied=core.engine.applied)
         if self._core.state_invalid:

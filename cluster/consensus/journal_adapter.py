@@ -1,4 +1,4 @@
-"""Presents `RaftJournal` to the engine as a list of (command, index, term).
+"""Presents `RaftJournal` to PySyncObj (the *engine*) as a list of (command, index, term).
 
 Position 0 is the oldest entry that an append can follow: the last compacted entry if its term is known, and otherwise
 the first stored entry.
@@ -29,7 +29,7 @@ class JournalAdapter(Journal):  # type: ignore[misc]  # the library has no types
     def __init__(self, log: RaftJournal, *, message_bytes: int) -> None:
         self.log = log
         self.message_bytes = message_bytes
-        self.commit = 1
+        self.commit = 1  # the commit index
         self.term = log.term
         self._vote = log.vote
         self.durable_index = log.last_index  # opening a journal syncs its content
@@ -71,7 +71,9 @@ class JournalAdapter(Journal):  # type: ignore[misc]  # the library has no types
             if not first_index <= index <= last_index:
                 raise IndexError(item)
             return log.entry(index) if index >= log.first_index else (SNAPSHOT, index, log.term_at(index))
-        invariant(item.step is None and (item.start or 0) >= 0, "the engine takes forward slices", item=item)
+        invariant(
+            item.step is None and (item.start or 0) >= 0, "the engine must request only forward slices", item=item
+        )
         start = first_index + (item.start or 0)
         if item.stop is not None:
             stop = min(first_index + item.stop, last_index + 1)
@@ -106,14 +108,14 @@ class JournalAdapter(Journal):  # type: ignore[misc]  # the library has no types
 
     def deleteEntriesTo(self, position: int) -> None:
         # The core compacts the journal after its own checkpoints.
-        raise FailStop("the engine compacts by itself", position=position)
+        raise FailStop("the engine must not compact the journal itself", position=position)
 
     def clear(self) -> None:
         base = self._snapshot_base
         if base is None:
-            raise FailStop("the engine clears the log outside an install")
+            raise FailStop("the engine must not clear the log outside an installation")
         self.log.reset([(SNAPSHOT, base.index, base.term)])
-        self._adds_to_ignore = 2  # the engine now adds the two entries of its dump, which the placeholder replaces
+        self._adds_to_ignore = 2  # the engine now adds the two entries of its snapshot, which the placeholder replaces
         self.durable_index = 0
         if self.observer is not None:
             self.observer.on_reset(base.index)
@@ -123,7 +125,7 @@ class JournalAdapter(Journal):  # type: ignore[misc]  # the library has no types
         return InstallWindow(self, base)
 
     def setCurrentTerm(self, term: int, vote: str | None) -> None:
-        invariant(term >= self.term, "terms never go back", term=term, known=self.term)
+        invariant(term >= self.term, "the term must not decrease", term=term, known=self.term)
         self.term = term
         self._vote = vote
         self.log.set_term(term, vote)

@@ -1,8 +1,8 @@
-"""The consistency check of AppendEntries: a pure function of the follower's log that runs before the engine does.
+"""The consistency check of AppendEntries: a pure function of the follower's log that runs before PySyncObj does.
 
-The engine is given only new entries, because of three defects that raft.md lists. It truncates after `prevLogIdx`
-even if the entries match (S2), adopts the commit index without comparing logs (S1), and responds to a mismatch with a
-hint that may never converge (S14, S16).
+PySyncObj (the *engine*) is given only new entries, because of three defects that docs/internals/raft.md lists. It
+truncates after `prevLogIdx` even if the entries match (S2), adopts the commit index without comparing logs (S1), and
+responds to a mismatch with a hint that may never converge (S14, S16).
 """
 
 from __future__ import annotations

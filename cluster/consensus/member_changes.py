@@ -1,8 +1,8 @@
 """Membership changes on the leader, one member at a time.
 
 A new member passes through three states, each of which is a configuration in the log:
-1. A learner without an incarnation, which receives no entries yet.
-2. A learner with the incarnation from its first hello, which catches up with the log.
+1. A learner without an *incarnation* (the ID of its data directory), which receives no entries yet.
+2. A learner with the incarnation that it reported on connecting. It catches up with the log.
 3. A voter, once it has nearly caught up.
 
 A change is appended only after both the previous change and an entry of the current term have been committed.
@@ -133,6 +133,7 @@ class Changes:
         if peer is None or peer.connection_id is None or peer.incarnation is None:
             return
         if not learner.incarnation and not peer.hello_received:
+            # This connection predates the learner's addition (see `Membership._require_fresh_hello`).
             core.io.hang_up(peer.id, peer.connection_id, "it joins anew")
         elif not learner.incarnation and _has_bootstrapped_another_cluster(peer, configuration):
             core.io.hang_up(
@@ -151,7 +152,7 @@ class Changes:
         core = self._core
         match_index = core.engine.match_index.get(peer.node, 0)
         lag_entries = core.journal.last_index - match_index
-        has_configuration = self._membership.follows(peer) and match_index >= self._membership.configured_at
+        has_configuration = self._membership.follows(peer) and match_index >= self._membership.configuration_index
         return has_configuration and lag_entries <= core.settings.promote_lag_entries
 
     # ---------------------------------------------------------------- preconditions
@@ -163,7 +164,9 @@ class Changes:
     def _is_settled(self) -> bool:
         """True if no change is in progress, and an entry of the current term is committed."""
         core = self._core
-        is_committed = core.has_committed_in_its_term() and self._membership.configured_at <= core.visible_commit()
+        is_committed = (
+            core.has_committed_in_its_term() and self._membership.configuration_index <= core.visible_commit()
+        )
         return is_committed and not self._proposing
 
     def _leader_refusal(self) -> Outcome | None:

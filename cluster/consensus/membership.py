@@ -13,6 +13,8 @@ Invariants:
   empty disk has lost its earlier ones. Every member of an open cluster can recognize such a node.
 - A configuration that was only reported by a peer never defines the quorum.
 - Only an open cluster has checkpoints.
+
+A peer reports its incarnation and its configuration in its *hello*, the first frame of each connection.
 """
 
 from __future__ import annotations
@@ -59,8 +61,10 @@ class Membership:
         self.rewound: str | None = None  # the message of `RewindDetector` if it has found an outdated disk
         # Why this node neither votes nor acknowledges although its ID is a member's, and how to fix that.
         self.lost_disk_reason: str | None = None
-        self.opened_at: int | None = None  # the index of the command that opened the cluster; 0 if a checkpoint has it
-        self._applied_open = False
+        self.opening_index: int | None = (
+            None  # the index of the command that opened the cluster; 0 if a checkpoint has it
+        )
+        self._applied_open = False  # whether this node has applied that command
         self._pending_bootstrap_step = ""  # "init" or "open" while that proposal has no outcome
         self.voters: frozenset[str] = frozenset()
         self._incarnations: dict[str, str] = {}  # incarnation of each member that has one recorded
@@ -71,17 +75,17 @@ class Membership:
         self._activate_configuration()
 
     def restore(self) -> None:
-        """Loads the configurations from the checkpoint and from later journal entries (S18 in raft.md)."""
+        """Loads the configurations from the checkpoint and from later journal entries (defect S18 in raft.md)."""
         core = self._core
         journal = core.journal
         base = core.machine.checkpoint_base()
         configuration = core.machine.members()
         if configuration is not None:
             self._configurations = [(core.machine.applied_index, configuration)]
-            self.opened_at = 0
+            self.opening_index = 0
             self._applied_open = True
         elif base is not None:
-            raise FailStop("a checkpoint that does not know the members")
+            raise FailStop("the checkpoint has no membership configuration")
         next_index = max(journal.first_index, base.index + 1 if base is not None else 0)
         while next_index <= journal.last_index:
             for command, entry_index, _ in journal.log.entries(next_index, journal.last_index + 1, core.apply_bytes):
@@ -99,7 +103,7 @@ class Membership:
         return configuration
 
     @property
-    def configured_at(self) -> int:
+    def configuration_index(self) -> int:
         """The log index of the newest configuration, or 0 if there is none."""
         if not self._configurations:
             return 0
@@ -195,7 +199,7 @@ class Membership:
 
     # ---------------------------------------------------------------- changes to the log
     def on_append(self, index: int, command: bytes) -> None:
-        may_affect_membership = self.opened_at is None or command[:4] in EFFECTIVE_ON_APPEND
+        may_affect_membership = self.opening_index is None or command[:4] in EFFECTIVE_ON_APPEND
         if may_affect_membership and self._inspect_entry(index, command):
             self._activate_configuration()
 
@@ -217,18 +221,18 @@ class Membership:
                 # The state is lost, and the initial configuration has been compacted.
                 self._configurations.append((index, operation.configuration))
             return bool(self._configurations)
-        if self.opened_at is None:
-            self.opened_at = index
+        if self.opening_index is None:
+            self.opening_index = index
         operation = configuration_of(command)
-        if operation is None or index <= self.configured_at:
+        if operation is None or index <= self.configuration_index:
             return False
         self._configurations.append((index, operation.configuration))
         return True
 
     def on_truncate(self, index: int) -> None:
-        if self.opened_at is not None and self.opened_at >= index:
-            self.opened_at = None
-        if self._configurations and self.configured_at >= index:
+        if self.opening_index is not None and self.opening_index >= index:
+            self.opening_index = None
+        if self._configurations and self.configuration_index >= index:
             self._configurations = [
                 (entry_index, configuration)
                 for entry_index, configuration in self._configurations
@@ -239,19 +243,19 @@ class Membership:
     def on_reset(self, index: int) -> None:
         """Loads the configuration from the state machine after a snapshot has replaced the log."""
         configuration = self._core.machine.members()
-        invariant(configuration is not None, "an installed state knows the members", index=index)
+        invariant(configuration is not None, "an installed state must list the members", index=index)
         self._configurations = [(index, configuration)]  # type: ignore[list-item]  # checked above
-        self.opened_at = 0
+        self.opening_index = 0
         self._applied_open = True
         self._activate_configuration()
 
     def on_applied(self, index: int) -> None:
-        if not self._applied_open and self.opened_at is not None and index >= self.opened_at:
+        if not self._applied_open and self.opening_index is not None and index >= self.opening_index:
             self._applied_open = True
         dropped_any = False
         while len(self._configurations) > 1:
-            superseded_at, _ = self._configurations[1]
-            if superseded_at > index:
+            superseding_index, _ = self._configurations[1]
+            if superseding_index > index:
                 break
             del self._configurations[0]
             dropped_any = True
@@ -296,9 +300,9 @@ class Membership:
         learner = None if configuration is None else configuration.joining
         if learner is None or learner.incarnation:
             self._awaited_learner = None
-        elif self._awaited_learner != (learner.id, self.configured_at):
+        elif self._awaited_learner != (learner.id, self.configuration_index):
             self._core.peer(learner.id).hello_received = False
-            self._awaited_learner = (learner.id, self.configured_at)
+            self._awaited_learner = (learner.id, self.configuration_index)
 
     def _notify_host(self) -> None:
         if self._core.on_members is not None:
@@ -471,7 +475,7 @@ class Membership:
             if len(peer_incarnations) == len(self.followers) and self.is_bootstrapping:
                 incarnations = {core.settings.node_id: core.settings.incarnation} | peer_incarnations
                 self._propose("init", core.io.init_command(dict(sorted(incarnations.items()))))
-        elif self.opened_at is None and self._is_durable_on_all(self.configured_at):
+        elif self.opening_index is None and self._is_durable_on_all(self.configuration_index):
             self._propose("open", core.io.open_command())
 
     def _is_durable_on_all(self, index: int) -> bool:

@@ -3,6 +3,8 @@
 At run time, messages are plain dictionaries, which frames.py encodes and validates. Their keys and `type` values are
 part of the wire format, and several come from PySyncObj. Comments give the name in the Raft paper where it differs.
 The paper's leaderId and candidateId are implied by the connection. Unless noted, `term` is the sender's currentTerm.
+
+An *incarnation* is the ID of a node's data directory (see membership.py).
 """
 
 from collections.abc import Sequence

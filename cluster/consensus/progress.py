@@ -18,7 +18,7 @@ DISK_FULL_RETRY_MAX_S: Final = 1.0
 
 
 class PeerNode(Node, int):  # type: ignore[misc]  # the library has no types
-    """Identifies a member in the engine.
+    """Identifies a member in PySyncObj (the *engine*).
 
     It is also an int, because it is a dictionary key on the hot path and ints are hashed without a Python call. The
     hash is the same in every process, so the engine's sets have a reproducible order in the simulation.

@@ -15,7 +15,7 @@ from lastgood_server.cluster.consensus.seams import EntryCommitted, NotLeader, N
 
 
 class CommandTooLarge(ValueError):
-    """Raised for a command of more than `command_bytes_max` (see S7 in raft.md) or fewer than 2 bytes."""
+    """Raised for a command of more than `command_bytes_max` (defect S7 in raft.md) or fewer than 2 bytes."""
 
 
 class Proposals:
@@ -38,10 +38,10 @@ class Proposals:
         return len(self.queue) + sum(index > commit for index in self._pending)
 
     def check_size(self, command: bytes) -> None:
-        """Raises CommandTooLarge if the size is invalid. One-byte entries are reserved for the engine."""
+        """Raises CommandTooLarge if the size is invalid. One-byte entries are reserved for Raft's own use."""
         bytes_max = self._core.settings.command_bytes_max
         if not 1 < len(command) <= bytes_max:
-            raise CommandTooLarge(f"{len(command)} bytes, allowed are 2 to {bytes_max}")
+            raise CommandTooLarge(f"the command has {len(command)} bytes, but must have 2 to {bytes_max}")
 
     def propose(self, command: bytes, done: OutcomeCallback) -> None:
         """Queues a command, or immediately calls `done` with NotLeader or NotSubmitted. Raises CommandTooLarge."""

@@ -8,6 +8,9 @@ journal lacks what it once promised stops voting and acknowledging.
 Promises are kept only in memory. If all members were down at the same time, a node with an outdated disk can win an
 election without entries that it had acknowledged. A member that still has them knows from its own journal that they
 were committed. It keeps them and does not follow that leader.
+
+The message that reports a promise is called a *witness*. A promise binds only the *incarnation* (data directory) that
+made it.
 """
 
 from __future__ import annotations
@@ -88,7 +91,7 @@ class RewindDetector:
         """Stops following a leader whose log lacks the entry that this node has committed at `index`."""
         name = self._core.settings.node_id
         core = self._core
-        if self._membership.opened_at is None and not core.state_invalid:
+        if self._membership.opening_index is None and not core.state_invalid:
             self._membership.rewound = (
                 f"{name} began to found another cluster before it heard of {leader.id}'s. Nothing is lost. Stop it, "
                 f"empty its data directory and set `join = true`; then `lastgood members remove {name}` and `lastgood "

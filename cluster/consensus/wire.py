@@ -1,7 +1,9 @@
-"""The engine's transport. It completes outgoing messages, and holds them back until what they promise is durable.
+"""The transport of PySyncObj (the *engine*). It completes outgoing messages, and delays those that need a sync.
 
 A vote or a successful acknowledgement stays in the peer's outbox until the journal is synced up to the log sequence
 number (LSN) that it had when the message was queued. Later messages wait behind it to preserve their order.
+
+messages.py describes the keys of the messages.
 """
 
 from __future__ import annotations
@@ -63,7 +65,7 @@ class Wire(Transport):  # type: ignore[misc]  # the library has no types
         elif kind == "timeout_now":
             self._queue(peer, 0, message)
         else:
-            raise FailStop("the engine sends what the adapter does not know", type=kind)
+            raise FailStop("the engine sent a message of an unknown type", type=kind)
         return True
 
     def _send_response(self, peer: Progress, context: AppendContext, message: EngineMessage) -> None:
@@ -118,7 +120,7 @@ class Wire(Transport):  # type: ignore[misc]  # the library has no types
         Followers would treat the sender of an append as the leader of its term, and replace acknowledged entries.
         """
         if not self._core.engine.is_leader:
-            raise InvariantViolation("only a leader sends appends", term=self._core.engine.term)
+            raise InvariantViolation("only a leader may send appends", term=self._core.engine.term)
 
     def sole_voter_lsn(self) -> int:
         """Returns the LSN that must be durable before other nodes learn of this leader's term and commit index.

@@ -1,6 +1,7 @@
 """Finds the spaces, pages and versions that use a slot, in order to report its corruption and to request its page.
 
-There is no index from slots to pages, so the search scans the leaves of the page tables.
+A *slot* is the place of one page in a heap file. There is no index from slots to pages, so the search scans the
+*leaves* (blocks of 256 entries) of the page tables.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ class PageReference(NamedTuple):
     """One use of a slot as a page of a space."""
 
     space: str
-    uid: int
+    uid: int  # the space's internal ID
     page: int
     version: int
     snapshot: int | None  # a snapshot ID, None for the live state, or 0 for an undo record

@@ -4,6 +4,8 @@ A heap reports a corrupt slot from any thread. The repairer then holds a referen
 reused, until the page is either repaired or no longer needed. In each *round*, it requests the page from one peer after
 another. When it receives the page, it writes it on a worker thread and wakes the waiting operations. A page that no
 peer has is logged and retried indefinitely, because a peer that is offline may have it.
+
+A *slot* is the place of one page in a heap file. `Heap.rotten` is the set of slots that are known to be corrupt.
 """
 
 from __future__ import annotations
@@ -87,7 +89,7 @@ class RepairCounts:
 
 
 class Repairer:
-    """Repairs the corrupt pages of this node. Loop thread only, except for `report_corrupt_slot`."""
+    """Repairs the corrupt pages of this node. All methods but `report_corrupt_slot` run on the event loop."""
 
     def __init__(
         self,
@@ -105,6 +107,7 @@ class Repairer:
         """Registers the repairer with the state machine and the heaps.
 
         - `pool` must have a dedicated thread, because requests to peers block it.
+        - `post` schedules a call on the event loop from any thread.
         - `emit_event(type, **fields)` records an event of this node.
         - `on_stuck(is_unobtainable)` is called when apply has waited too long for a repair. A page is unobtainable if
           every peer lacks it, or if the reachable peers have lacked it for a long time.
@@ -124,7 +127,7 @@ class Repairer:
         # Each list holds one callback, and is emptied by the repair or the timeout, whichever comes first.
         self._waiters: list[tuple[Repairable, list[RepairCallback]]] = []
         self._wake = asyncio.Event()
-        machine.repairs = True
+        machine.repairs = True  # apply now waits for the repair of a corrupt page
         heaps.set_corruption_callback(self.report_corrupt_slot)
 
     # ------------------------------------------------------------ interface
@@ -186,7 +189,7 @@ class Repairer:
                 has_progressed = self.counts.repaired > repaired_before
                 delay_s = RETRY_DELAY_S if has_progressed else min(2 * delay_s, RETRY_DELAY_S_MAX)
             self._wake_waiters()
-            if self._machine.waits_for is None:
+            if self._machine.waits_for is None:  # no corruption is blocking apply
                 blocked_since_s = None
             elif blocked_since_s is None:
                 blocked_since_s = loop.time()
@@ -223,7 +226,7 @@ class Repairer:
         """Requests pages from one peer after another. They must have the same size, and fit into one frame."""
         heap = batch[0].heap
         await self._identify_pages(batch)
-        while heap.released:  # a deleted space leaves many unused leaves, too many for one tick
+        while heap.released:  # a deleted space leaves too many unused page tables to free in one step
             heap.collect_some()
             await asyncio.sleep(0)
         missing_pages = [page for page in batch if not self._release_if_unneeded(page)]

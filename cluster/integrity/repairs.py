@@ -14,7 +14,7 @@ from typing import Final, TypeVar
 from lastgood.api.cluster import StorageReport
 from lastgood_server.cluster.config import NodeConfig
 from lastgood_server.cluster.consensus.replica import Replica
-from lastgood_server.cluster.integrity.logs import LogDamages
+from lastgood_server.cluster.integrity.logs import LogRepairer
 from lastgood_server.cluster.integrity.pages import Repairer
 from lastgood_server.cluster.integrity.peer_requests import fetch_pages, has_state
 from lastgood_server.cluster.integrity.scrubber import Scrubber
@@ -69,7 +69,7 @@ class NodeRepairs:
         self._transfers = transfers
         self._post = post
         self._on_fatal = on_fatal
-        # Called when another node's state has to be copied.
+        # Called when this node's state has to be replaced through a snapshot transfer.
         self.on_state_damaged: Callable[[str], object] = lambda reason: None
         self.verify_archive: Callable[[], Awaitable[list[str]]] | None = None
         self._archive_damages: list[str] = []
@@ -84,7 +84,7 @@ class NodeRepairs:
             on_fatal=on_fatal,
             on_stuck=self._on_apply_blocked,
         )
-        self.damages = LogDamages(
+        self.damages = LogRepairer(
             journal=storage.journal,
             keeper=keeper,
             drop_segment=replica.drop_journal_through,
@@ -139,8 +139,8 @@ class NodeRepairs:
     def _on_apply_blocked(self, is_page_unobtainable: bool) -> None:
         """Handles an entry that has waited too long for a repair. A leader that cannot apply entries steps down.
 
-        If no peer has the page, this node copies the whole state of a peer that has applied the entry, where the page
-        has been replaced. If there is no such peer, the page is lost everywhere, and a copy would not help.
+        If no peer has the page, this node fetches the whole state of a peer that has applied the entry, where the page
+        has been replaced. If there is no such peer, the page is lost everywhere, and a transfer would not help.
         """
         damage = self._storage.machine.waits_for
         is_leader = self._step_down_if_leader(f"an entry waits for a repair: {damage}", answered=False)
@@ -150,7 +150,7 @@ class NodeRepairs:
     def _step_down_if_leader(self, reason: str, *, answered: bool = True) -> bool:
         """Starts a leadership transfer if this node is the leader. Returns True while it still is.
 
-        `answered` is passed to `Replica.move_leadership`.
+        Unless `answered` is False, pending writes get their responses first (see `Replica.move_leadership`).
         """
         if self._replica.role == "leader" and (self._handover_task is None or self._handover_task.done()):
             log.warning("repair.leader_gives_way", reason=reason)
@@ -185,9 +185,9 @@ class NodeRepairs:
             self._probe_task = None
 
     def _on_undo_damage(self, damage: Corrupt) -> None:
-        """Requests a copy of another node's state, which includes the undo log, provided that all peers are reachable.
+        """Requests a snapshot transfer, which includes the undo log, provided that all peers are reachable.
 
-        `LogDamages` calls this periodically for as long as the damage exists.
+        `LogRepairer` calls this periodically for as long as the damage exists.
         """
         peers = self._replica.peers()
         if not peers or self._replica.installing or self._step_down_if_leader("the undo log is damaged"):

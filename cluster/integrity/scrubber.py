@@ -1,6 +1,6 @@
 """The scrub rereads all stored data to detect corruption, slowly in the background or at full speed on request.
 
-Each step is prepared and finished on the loop, and does its reading on a worker thread. Between steps, the scrubber
+Each step is prepared and finished on the event loop, and reads its data on a worker thread. Between steps, the scrubber
 sleeps as the rate limit requires. Only one pass runs at a time. A requested pass waits for the running pass, which then
 continues at full speed.
 """

@@ -119,12 +119,12 @@ async def listen_on(
     *,
     tls: ssl.SSLContext | None,
     handshake_s: float,
-    greeting_max: int,
+    handshakes_max: int,
     backlog: int = 100,
 ) -> Listener:
     """Starts a listener, with TLS unless `tls` is None. Raises OSError if the address cannot be bound.
 
-    `greeting_max` limits the number of concurrent TLS handshakes, and `handshake_s` the duration of each.
+    `handshakes_max` limits the number of concurrent TLS handshakes, and `handshake_s` the duration of each.
     """
     loop = asyncio.get_running_loop()
     if host == "::":
@@ -135,5 +135,5 @@ async def listen_on(
         return await loop.create_server(make_protocol, backlog=backlog, **bind_options)
     server = await loop.create_server(make_protocol, start_serving=False, **bind_options)
     return TlsListener(
-        server, make_protocol, tls, handshake_s=handshake_s, handshakes_max=greeting_max, backlog=backlog
+        server, make_protocol, tls, handshake_s=handshake_s, handshakes_max=handshakes_max, backlog=backlog
     )

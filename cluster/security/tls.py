@@ -76,8 +76,9 @@ class NodeTls:
             context.current = replacement
 
     def _load(self) -> list[ssl.SSLContext]:
-        """Creates all contexts. A test handshake validates the certificate's chain, dates, purposes, key and
-        node ID.
+        """Creates all contexts.
+
+        A test handshake validates the certificate's chain, dates, purposes, key and node ID.
         """
         files = self.files
         server, client = create_peer_contexts(cert=files.cert, key=files.key, ca=files.ca)

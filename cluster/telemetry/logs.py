@@ -72,7 +72,10 @@ def configure(
 
 
 def _buffer_for(stream: TextIO) -> LogBuffer | None:
-    """Regular files have no reader to wait for. They are written directly, so that a crash loses no lines."""
+    """Returns a buffer for the stream, or None if it is to be written directly.
+
+    A regular file has no reader to wait for, and without a buffer a crash loses no lines.
+    """
     try:
         descriptor = stream.fileno()
         mode = os.fstat(descriptor).st_mode
@@ -90,7 +93,7 @@ def write_line(text: str) -> None:
     try:
         stream.write(f"{text}\n")
         stream.flush()
-    except (OSError, ValueError):  # a full disk under the log must not stop the node
+    except (OSError, ValueError):  # a full log disk must not stop the node
         _sink.failed_lines += 1
 
 

@@ -1,4 +1,4 @@
-"""Compresses and decompresses pages and chunks.
+"""Compresses and decompresses the frame bodies of snapshot transfers.
 
 Decompression never produces more than the expected size. Both libraries release the GIL, so they do not block the event
 loop when they run on another thread.
@@ -37,20 +37,20 @@ def decompress_body(body: bytes | bytearray | memoryview, codec: PageCodec, raw_
         try:
             raw = lz4.block.decompress(body, uncompressed_size=raw_bytes)
         except (lz4.block.LZ4BlockError, ValueError) as error:
-            raise InvalidTransferData(f"packed body: {error}") from error
+            raise InvalidTransferData(f"invalid compressed body: {error}") from error
     else:
-        raw = _unpack_zstd(body, raw_bytes)
+        raw = _decompress_zstd(body, raw_bytes)
     if len(raw) != raw_bytes:
         raise InvalidTransferData(f"body of {len(raw)} bytes, expected {raw_bytes}")
     return raw
 
 
-def _unpack_zstd(body: bytes | bytearray | memoryview, raw_bytes: int) -> bytes:
+def _decompress_zstd(body: bytes | bytearray | memoryview, raw_bytes: int) -> bytes:
     try:
         # In this library a size in the frame itself overrides `max_output_size`, so it is checked first.
         parameters = zstandard.get_frame_parameters(body)
         if parameters.content_size != raw_bytes or parameters.window_size > ZSTD_WINDOW_BYTES_MAX:
-            raise InvalidTransferData(f"packed body says {parameters.content_size} bytes, expected {raw_bytes}")
+            raise InvalidTransferData(f"compressed body declares {parameters.content_size} bytes, expected {raw_bytes}")
         return zstandard.ZstdDecompressor().decompress(body, max_output_size=raw_bytes, allow_extra_data=False)
     except zstandard.ZstdError as error:
-        raise InvalidTransferData(f"packed body: {error}") from error
+        raise InvalidTransferData(f"invalid compressed body: {error}") from error

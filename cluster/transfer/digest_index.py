@@ -18,7 +18,7 @@ def _split_halves(digests: U8) -> tuple[np.ndarray, np.ndarray]:
 
 
 class DigestIndex:
-    """Maps digests to the slots of one heap. It is built from arrays and queried with arrays."""
+    """Maps digests to the slots (page positions) of one heap. It is built from arrays and queried with arrays."""
 
     def __init__(self, digests: U8, slots: U32) -> None:
         first_halves, second_halves = _split_halves(digests)

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from lastgood_server.cluster.transfer.client import TransferClient
 
 FRAME_PAGES_MAX: Final = frames.PAGES_BYTES_MAX // 4096
-WAITS_MAX: Final = 600  # A WAIT frame arrives every 100 ms, so a peer that makes no progress is dropped after a minute.
+WAIT_FRAMES_MAX: Final = 600  # At one every 100 ms, a peer that makes no progress is dropped after a minute.
 
 
 class FrameReader:
@@ -105,5 +105,5 @@ class FrameReader:
             self._client.record_peer_progress(0)
             self._waits_without_progress = 0
         self._peer_progress = progress
-        if self._waits_without_progress > WAITS_MAX:
+        if self._waits_without_progress > WAIT_FRAMES_MAX:
             raise InvalidTransferData(f"the peer responded with WAIT {self._waits_without_progress} times in a row")

@@ -3,6 +3,8 @@
 Headers are big-endian. Numeric columns in bodies are little-endian, so that NumPy can read them in place. A CRC-32
 protects headers and most bodies. Pages and chunks are instead verified by their BLAKE3 digests, which the receiver
 already has.
+
+The package docstring defines leaves, chunks and packed spaces.
 """
 
 from __future__ import annotations
@@ -21,7 +23,7 @@ from lastgood_server.wal.checks import invariant
 MAGIC: Final = b"LGBK"
 VERSION: Final = 1
 HEADER: Final = Layout(">4sBBBBIIII")  # magic, version, kind, codec, 0, request, body bytes, body crc, header crc
-invariant(HEADER.size == 24, "docs/internals/format.md, table transfer frame", size=HEADER.size)
+invariant(HEADER.size == 24, "the transfer frame header must match docs/internals/format.md", size=HEADER.size)
 _HEADER_CRC_OFFSET: Final = 20
 
 FRAME_BYTES: Final = 256 * 1024  # Every sender supports this many bytes of pages per frame.
@@ -107,7 +109,7 @@ class GetManifest(msgspec.Struct, frozen=True, omit_defaults=True):
     index_min: int
     have: bytes  # the digest of the receiver's manifest, or empty
     without: bytes = b""  # the digest of the HAVE_SPACES list, whose spaces the sender may omit
-    row_blocks: int = 0  # the highest version of row blocks that the receiver can read, or 0
+    row_blocks: int = 0  # the highest version of row blocks (row_blocks.py) that the receiver can read, or 0
 
     @property
     def accepts_blocks(self) -> bool:
@@ -194,7 +196,7 @@ def decode_header(raw: bytes | bytearray | memoryview) -> Header:
     try:
         return Header(FrameKind(kind), PageCodec(codec), request_id, body_bytes, body_crc)
     except ValueError as error:
-        raise InvalidTransferData(f"frame kind {kind} codec {codec}") from error
+        raise InvalidTransferData(f"unknown frame kind {kind} or codec {codec}") from error
 
 
 def check_body(header: Header, body: bytes | bytearray | memoryview) -> None:
@@ -229,7 +231,7 @@ def encode_manifest_part(total_bytes: int, offset: int, part: bytes | memoryview
 def decode_manifest_part(body: bytes | memoryview) -> tuple[int, int, memoryview]:
     """Returns (total bytes, offset, part). Raises InvalidTransferData."""
     if len(body) < MANIFEST_PART.size:
-        raise InvalidTransferData(f"manifest part of {len(body)} bytes")
+        raise InvalidTransferData(f"truncated manifest part of {len(body)} bytes")
     total_bytes, offset = MANIFEST_PART.unpack_from(body)
     part = memoryview(body)[MANIFEST_PART.size :]
     if offset + len(part) > total_bytes:
@@ -271,7 +273,7 @@ def split_pages(body: memoryview, page_count: int) -> tuple[np.ndarray, memoryvi
         raise InvalidTransferData(f"PAGES of {len(body)} bytes for {page_count} pages")
     bits = np.unpackbits(np.frombuffer(body[len(body) - bitmap_size :], np.uint8), bitorder="little")
     if bits[page_count:].any():
-        raise InvalidTransferData("PAGES with marks of pages that were not asked for")
+        raise InvalidTransferData("the PAGES bitmap lists pages that were not requested")
     return bits[:page_count].astype(bool), body[: len(body) - bitmap_size]
 
 
@@ -350,7 +352,7 @@ def encode_refs_body(raw_bytes: int, compressed: bytes | memoryview) -> bytes:
 def decode_refs_body(body: bytes | memoryview) -> tuple[int, memoryview]:
     """Returns the uncompressed size and the compressed chunks of a REFS body. Raises InvalidTransferData."""
     if len(body) < REFS_BODY_HEADER.size:
-        raise InvalidTransferData(f"REFS of {len(body)} bytes")
+        raise InvalidTransferData(f"truncated REFS body of {len(body)} bytes")
     (raw_bytes,) = REFS_BODY_HEADER.unpack_from(body)
     if raw_bytes > BODY_BYTES_MAX:
         raise InvalidTransferData(f"REFS of {raw_bytes} bytes when unpacked, at most {BODY_BYTES_MAX}")

@@ -1,7 +1,8 @@
 """The entries of a leaf as a snapshot transfer sends them (docs/internals/format.md, "Leaf entries").
 
 A leaf is a block of a page table with 256 positions. For each position, an entry holds whether a page is present, and
-its version, mark and digest (node/pages/page_table.py). Slots are local to a node, and are not sent.
+its version, digest and *mark*, which is the number of the dirty-tracking interval in which it was last written
+(node/pages/page_table.py). A page's *slot*, its place in the heap, is local to a node and is not sent.
 
 An entry is sent if its page is present, or if it has a version or a mark. A rollback can leave a version on an absent
 page. A receiver that has an older version of a leaf requests only the newer entries, and adds them with `merge`.
@@ -28,7 +29,7 @@ _hash_metadata = make_domain_hasher("lastgood 2026 transfer leaf metadata v1")
 ENTRIES_PER_LEAF: Final = 256
 # leaf ID, entry count, codec of the columns, 0, size of the columns
 LEAF_HEADER: Final = Layout(">IHBBI")
-invariant(LEAF_HEADER.size == 12, "docs/internals/format.md, table leaf entries", size=LEAF_HEADER.size)
+invariant(LEAF_HEADER.size == 12, "the leaf header must match docs/internals/format.md", size=LEAF_HEADER.size)
 ENTRY_BYTES: Final = 1 + 1 + 8 + 4 + 16  # position, presence, version, mark, digest
 ENTRIES_RAW: Final = 0
 ENTRIES_LZ4: Final = 1
@@ -146,7 +147,7 @@ def decode_leaves(body: bytes | memoryview) -> list[tuple[int, bytes, LeafEntrie
     leaves = []
     while offset < len(view):
         if len(view) - offset < LEAF_HEADER.size:
-            raise InvalidTransferData("leaf entries end in a header")
+            raise InvalidTransferData("leaf entries end with a truncated header")
         leaf_id, count, codec, reserved, column_bytes = LEAF_HEADER.unpack_from(view, offset)
         start = offset
         offset += LEAF_HEADER.size
@@ -175,7 +176,7 @@ def _decompress_columns(compressed: memoryview, codec: int, raw_bytes: int) -> b
         except (lz4.block.LZ4BlockError, ValueError) as error:
             raise InvalidTransferData(f"leaf entries: {error}") from error
     else:
-        raise InvalidTransferData(f"leaf entries of codec {codec}")
+        raise InvalidTransferData(f"leaf entries have the unknown codec {codec}")
     if len(columns) != raw_bytes:
         raise InvalidTransferData(f"leaf entries of {len(columns)} bytes, expected {raw_bytes}")
     return columns
@@ -202,8 +203,9 @@ def _replace_entries(base: LeafEntries, positions: bytes, new_columns: Iterable[
 
 
 def merge(base: LeafEntries, positions: bytes, newer: LeafEntries) -> LeafEntries:
-    """Returns a copy of `base` with the entries at `positions` taken from `newer`. The caller must verify its
-    digests.
+    """Returns a copy of `base` with the entries at `positions` taken from `newer`.
+
+    The caller must verify the digests of the result.
     """
     indexes = np.frombuffer(positions, np.uint8)
     columns = zip(newer.padded(), COLUMN_WIDTHS, strict=True)

@@ -14,7 +14,7 @@ CLOSED_CHECK_INTERVAL_S: Final = 0.5
 OnLoop = Callable[[Callable[[], Any]], Any]  # runs a function on the event loop, and returns its result
 
 
-class LoopGone(Exception):
+class LoopClosed(Exception):
     """Raised if the event loop is closed because the node is stopping."""
 
 
@@ -29,7 +29,7 @@ class LoopCalls:
         self._closed = threads.event()
 
     def __call__(self, work: Callable[[], Any]) -> Any:
-        """Returns the result of `work`, or raises its exception. Raises LoopGone if the loop is closed first."""
+        """Returns the result of `work`, or raises its exception. Raises LoopClosed if the loop is closed first."""
         if self._threads.here() == self._loop_thread:
             return work()
         return run_and_wait(self._threads, self._post, work, CLOSED_CHECK_INTERVAL_S, self._raise_if_closed)
@@ -38,12 +38,12 @@ class LoopCalls:
         try:
             self._loop.call_soon_threadsafe(work)
         except RuntimeError as error:
-            raise LoopGone from error
+            raise LoopClosed from error
 
     def _raise_if_closed(self) -> None:
         if self._closed.is_set():
-            raise LoopGone
+            raise LoopClosed
 
     def close(self) -> None:
-        """Makes waiting threads raise LoopGone, because the loop is about to stop."""
+        """Makes waiting threads raise LoopClosed, because the loop is about to stop."""
         self._closed.set()

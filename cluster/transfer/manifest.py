@@ -3,6 +3,9 @@
 This module owns its format (format.md, "Manifest"). A manifest describes only replicated state, and contains
 nothing local to the sender, such as slot numbers. All nodes therefore build the same manifest for the same request and
 log index, and any of them can continue a transfer that another began.
+
+A *leaf* is a block of 256 entries of a page table (leaf_entries.py). A *chunk* is a piece of the encoded metadata or of
+the undo records.
 """
 
 from __future__ import annotations
@@ -43,21 +46,21 @@ MAGIC: Final = b"LGMF"
 VERSION: Final = 1
 # magic, version, 0, index, term, prev_index, prev_term, content digest, leaf count, chunk count
 HEADER: Final = Layout(">4sHHQQQQ16sII")
-invariant(HEADER.size == 64, "docs/internals/format.md, table manifest", size=HEADER.size)
+invariant(HEADER.size == 64, "the manifest must match docs/internals/format.md", size=HEADER.size)
 
 LEAF_ROW: Final = np.dtype(
     [
         ("digest", "u1", (16,)),
         ("meta", "u1", (16,)),  # the digest of the presence flags, versions and marks
-        ("uid", "<u8"),
+        ("uid", "<u8"),  # the internal ID of the first space that uses the leaf
         ("leaf_no", "<u4"),
-        ("page_shift", "u1"),
+        ("page_shift", "u1"),  # log2 of the page size
         ("zero", "u1"),
-        ("pages", "<u2"),
+        ("pages", "<u2"),  # the number of pages that are present
     ]
 )
 CHUNK_ROW: Final = np.dtype([("digest", "u1", (16,)), ("raw_bytes", "<u4"), ("purpose", "u1"), ("zero", "u1", (3,))])
-invariant(LEAF_ROW.itemsize == 48 and CHUNK_ROW.itemsize == 24, "docs/internals/format.md, table manifest")
+invariant(LEAF_ROW.itemsize == 48 and CHUNK_ROW.itemsize == 24, "the manifest must match docs/internals/format.md")
 
 CHUNK_BYTES: Final = 256 * 1024  # the maximum uncompressed size of a chunk
 META: Final = 0  # the purpose of a chunk that holds a part of the encoded state (state_wire.py)
@@ -116,8 +119,8 @@ def build_manifest(
     leaves: np.ndarray,
     chunks: np.ndarray,
 ) -> Manifest:
-    invariant(leaves.dtype == LEAF_ROW and chunks.dtype == CHUNK_ROW, "rows of a manifest")
-    invariant(len(content) == DIGEST_BYTES, "a content digest", content=content)
+    invariant(leaves.dtype == LEAF_ROW and chunks.dtype == CHUNK_ROW, "a manifest must consist of leaf and chunk rows")
+    invariant(len(content) == DIGEST_BYTES, "the content digest must have 16 bytes", content=content)
     manifest = Manifest(index, term, prev_index, prev_term, content, leaves, chunks, b"")
     return msgspec.structs.replace(manifest, digest=manifest_digest(_encode_body(manifest)))
 
@@ -136,7 +139,7 @@ def _encode_body(manifest: Manifest) -> bytes:
 def decode_manifest(raw: bytes | bytearray | memoryview) -> Manifest:
     """Decodes a manifest and verifies its digest. Raises InvalidTransferData."""
     if len(raw) < DIGEST_BYTES + HEADER.size:
-        raise InvalidTransferData(f"manifest of {len(raw)} bytes")
+        raise InvalidTransferData(f"truncated manifest of {len(raw)} bytes")
     digest = bytes(raw[:DIGEST_BYTES])
     body = memoryview(raw)[DIGEST_BYTES:]
     magic, version, flags, index, term, prev_index, prev_term, content, leaf_count, chunk_count = HEADER.unpack_from(
@@ -144,7 +147,7 @@ def decode_manifest(raw: bytes | bytearray | memoryview) -> Manifest:
     )
     if magic != MAGIC or version != VERSION or flags != 0:
         raise InvalidTransferData(
-            f"manifest {magic!r} version {version} flags {flags}, known is {MAGIC!r} version {VERSION}"
+            f"manifest {magic!r} version {version} flags {flags}, expected {MAGIC!r} version {VERSION}"
         )
     if manifest_digest(body) != digest:
         raise InvalidTransferData("manifest digest mismatch")
@@ -155,13 +158,13 @@ def decode_manifest(raw: bytes | bytearray | memoryview) -> Manifest:
     chunks = np.frombuffer(body, CHUNK_ROW, chunk_count, chunks_offset)
     are_page_sizes_valid = np.isin(leaves["page_shift"], list(PAGE_SHIFTS)).all()
     if not are_page_sizes_valid or (chunks["raw_bytes"] > CHUNK_BYTES).any():
-        raise InvalidTransferData("manifest rows")
+        raise InvalidTransferData("manifest rows have an invalid page or chunk size")
     return Manifest(index, term, prev_index, prev_term, content, leaves, chunks, digest)
 
 
 def leaf_row(leaf: Leaf, uid: int, leaf_no: int) -> tuple[bytes, bytes]:
     """Returns the manifest row of a frozen leaf, and its key, which is its digest followed by its metadata digest."""
-    digest = _small_leaf_digest(leaf) if isinstance(leaf, CompactLeaf) else hash_leaf(leaf.heap, leaf)
+    digest = _compact_leaf_digest(leaf) if isinstance(leaf, CompactLeaf) else hash_leaf(leaf.heap, leaf)
     entries = entries_of(leaf)
     page_shift = leaf.heap.page_size.bit_length() - 1
     meta_digest = entries.meta_digest()
@@ -170,8 +173,8 @@ def leaf_row(leaf: Leaf, uid: int, leaf_no: int) -> tuple[bytes, bytes]:
     ), digest + meta_digest
 
 
-def _small_leaf_digest(leaf: CompactLeaf) -> bytes:
-    """Returns the digest of a small leaf without expanding it to a full block."""
+def _compact_leaf_digest(leaf: CompactLeaf) -> bytes:
+    """Returns the digest of a compact leaf without expanding it to a full block."""
     slots = memoryview(leaf.numbers).cast("I").tolist()
     heap = leaf.heap
     return leaf.digest or leaf_digest(

@@ -1,7 +1,8 @@
-"""Finds the pages that a peer needs for a repair: by digest in the heap, or else by version in the state and its
-history.
+"""Finds the pages that a peer needs to replace its corrupt copies.
 
-Every returned page matches the requested digest, so its origin does not matter. It may even come from a free slot.
+It searches the heap by digest, and then the state and its history by version.
+
+Every returned page matches the requested digest, so its origin does not matter. It may even come from freed heap space.
 """
 
 from __future__ import annotations

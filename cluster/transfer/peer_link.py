@@ -1,7 +1,7 @@
 """Tracks the receiver's connection to one peer, without performing I/O.
 
 A connection advances through the states of `PeerState`, and returns to DOWN when it ends. Its measured throughput
-determines the compression, the size of requests and the window.
+determines the compression, the size of requests and the *window*, which limits the data in flight.
 """
 
 from __future__ import annotations

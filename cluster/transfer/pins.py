@@ -49,7 +49,7 @@ class PinnedTransfer:
     # pages.
     sent_tags: dict[int, np.ndarray] = field(default_factory=dict)
     seen_requests: set[tuple[int, int]] = field(default_factory=set)  # the kind and CRC of each request
-    has_chunks: bool = False  # whether the receiver has all chunks of `checkpoint`
+    has_chunks: bool = False  # whether the receiver has all metadata and undo records of `checkpoint`
     timeout_factor: int = 1
     pinned_at: float = 0.0
     progressed_at: float = 0.0

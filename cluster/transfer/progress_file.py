@@ -8,6 +8,9 @@ but a power failure may truncate them.
 - A page without such a record is trusted only after it has been read and hashed again.
 - The file is durably deleted before its slots are reused. Otherwise, a power failure could restore a file that
   describes slots whose content has changed.
+
+The random *salt* enters each frame's checksum, so that the remains of an older file are not mistaken for records. The
+package docstring defines leaves, chunks and slots.
 """
 
 from __future__ import annotations
@@ -33,13 +36,15 @@ MAGIC: Final = b"LGTP"
 VERSION: Final = 1
 PROGRESS_FILE_HEADER: Final = Layout(">4sHHQ")  # magic, version, 0, salt
 invariant(
-    PROGRESS_FILE_HEADER.size == 16, "docs/internals/format.md, table progress file", size=PROGRESS_FILE_HEADER.size
+    PROGRESS_FILE_HEADER.size == 16,
+    "the file header must match docs/internals/format.md",
+    size=PROGRESS_FILE_HEADER.size,
 )
 FILE_NAME: Final = "transfer-in"
 TEMPORARY_NAME: Final = "transfer-in.new"
 PLAN_HEADER: Final = Layout(">II")  # page size, page count
 PAGE_SIZES: Final = frozenset(1 << shift for shift in PAGE_SHIFTS)
-PAGE_SIZE_BYTES: Final = 4  # the size of the field that precedes the spans of a DURABLE or GIVEN_BACK record
+PAGE_SIZE_BYTES: Final = 4  # the size of the field that precedes the spans of a DURABLE or RELEASED record
 KEY_BYTES: Final = 2 * DIGEST_BYTES  # A leaf's key is its digest followed by its metadata digest.
 SPAN: Final = np.dtype([("start", "<u4"), ("stop", "<u4")])
 
@@ -53,7 +58,7 @@ class ProgressRecord(enum.IntEnum):
     PLAN = 36  # a `SlotPlan`, which assigns slots to the expected pages
     DURABLE = 37  # a page size, and the spans of the ordinals whose pages are verified and durable
     NAME = 38  # the transfer's ID in UTF-8
-    GIVEN_BACK = 39  # like DURABLE, for pages whose slots were freed because the newest manifest does not list them
+    RELEASED = 39  # like DURABLE, for pages whose slots were freed because the newest manifest does not list them
 
 
 KINDS: Final = frozenset(ProgressRecord)
@@ -91,7 +96,7 @@ def decode_plan(payload: memoryview) -> SlotPlan:
     The record's checksum has been verified, so only another release can have written a malformed plan.
     """
     if len(payload) < PLAN_HEADER.size:
-        raise InvalidTransferData(f"a plan of {len(payload)} bytes")
+        raise InvalidTransferData(f"truncated plan of {len(payload)} bytes")
     page_size, count = PLAN_HEADER.unpack_from(payload)
     if len(payload) != PLAN_HEADER.size + (4 + DIGEST_BYTES) * count or page_size not in PAGE_SIZES:
         raise InvalidTransferData(f"a plan of {count} slots for pages of {page_size} bytes in {len(payload)} bytes")
@@ -113,7 +118,7 @@ def spans_of(ordinals: np.ndarray) -> np.ndarray:
 
 
 def encode_spans(page_size: int, ordinals: np.ndarray) -> tuple[bytes, bytes]:
-    """Encodes the two parts of the payload of a DURABLE or GIVEN_BACK record."""
+    """Encodes the two parts of the payload of a DURABLE or RELEASED record."""
     return page_size.to_bytes(4, "big"), spans_of(ordinals).tobytes()
 
 

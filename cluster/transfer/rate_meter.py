@@ -6,8 +6,8 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final
 
-SPAN_S: Final = 2.0  # the length of the sliding window
-SPAN_S_MIN: Final = 0.5  # A lower bound on the measured time prevents spikes just after the start.
+WINDOW_S: Final = 2.0  # the length of the sliding window
+SHORTEST_WINDOW_S: Final = 0.5  # A lower bound on the measured time prevents spikes just after the start.
 SAMPLE_INTERVAL_S: Final = 0.05
 
 
@@ -21,9 +21,9 @@ class RateMeter:
     def restart(self, total_bytes: int) -> None:
         """Restarts the measurement from a total that does not count towards the rate."""
         self._samples.clear()
-        self.add(total_bytes)
+        self.record_total(total_bytes)
 
-    def add(self, total_bytes: int) -> None:
+    def record_total(self, total_bytes: int) -> None:
         """Records the current total. At most 20 samples per second are kept."""
         now = self._now()
         if self._samples:
@@ -40,7 +40,7 @@ class RateMeter:
         """
         now = self._now()
         samples = self._samples
-        window_start = now - SPAN_S
+        window_start = now - WINDOW_S
         while len(samples) > 1:
             second_time, _ = samples[1]
             if second_time > window_start:
@@ -52,4 +52,4 @@ class RateMeter:
         if first_time < window_start and len(samples) > 1:
             second_time, second_bytes = samples[1]
             start_bytes += int((second_bytes - start_bytes) * (window_start - first_time) / (second_time - first_time))
-        return int((total_bytes - start_bytes) / min(SPAN_S, max(now - first_time, SPAN_S_MIN)))
+        return int((total_bytes - start_bytes) / min(WINDOW_S, max(now - first_time, SHORTEST_WINDOW_S)))

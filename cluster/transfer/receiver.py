@@ -11,6 +11,8 @@ that and otherwise with its own. A different manifest starts a new *round* at `P
 - A round starts only when no request of the previous round is in flight or being verified.
 - Requested but unverified bytes are limited by a window, which bounds the cost of an interruption.
 - Pages that no peer has are stored as lost.
+
+The *manifest* lists the checkpoint's leaves (blocks of page tables) and chunks (metadata and undo records) by digest.
 """
 
 from __future__ import annotations
@@ -167,7 +169,9 @@ class Receiver:
         Raises InvalidTransferData if that response was not expected.
         """
         if self.link.state is not REQUIRED_PREVIOUS_STATE[new_state]:
-            raise InvalidTransferData(f"{new_state.value} is out of turn while {self.link.state.value}")
+            raise InvalidTransferData(
+                f"unexpected change of peer state from {self.link.state.value} to {new_state.value}"
+            )
         self.link.state = new_state
 
     def link_up(self, peer: str, rtt_ms: float) -> None:
@@ -285,14 +289,16 @@ class Receiver:
     def answered(self, request_id: int, wire_bytes: int) -> None:
         """Handles the arrival of a complete response, which has yet to be verified."""
         link = self.link
-        invariant(request_id in link.in_flight, "an answer was asked for", peer=link.peer, request=request_id)
+        invariant(request_id in link.in_flight, "a response must match a request", peer=link.peer, request=request_id)
         request = link.record_response(request_id, self._now_ms, wire_bytes=wire_bytes)
         self._bucket.correct(request.nbytes, wire_bytes)
         self._verifying[request_id] = request
         self._verifying_bytes += request.nbytes
 
     def _end_verifying(self, request_id: int) -> FetchRequest:
-        invariant(request_id in self._verifying, "verified after it was received", request=request_id)
+        invariant(
+            request_id in self._verifying, "a response must be received before it is verified", request=request_id
+        )
         request = self._verifying.pop(request_id)
         self._verifying_bytes -= request.nbytes
         return request

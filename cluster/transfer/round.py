@@ -1,8 +1,9 @@
-"""One round of a snapshot transfer: the comparison of a manifest with this node's data, and the lists of what is
-missing.
+"""One round of a snapshot transfer: it compares a manifest with this node's data, and lists what is missing.
 
-A `FetchRequest` refers to a range of one of these lists, so they are only appended to while requests are open. If the
+A `FetchRequest` refers to a range of one of these lists, so they must only grow while requests are open. If the
 sender changes to another checkpoint, a new round begins as soon as no request of the old one is open.
+
+The package docstring defines leaves, chunks and slots.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from lastgood_server.cluster.transfer import frames
 from lastgood_server.cluster.transfer.digest_index import NO_SLOT
 from lastgood_server.cluster.transfer.frames import FrameKind
 from lastgood_server.cluster.transfer.leaf_entries import ENTRY_BYTES, LEAF_HEADER, LeafEntries, decode_leaf
-from lastgood_server.cluster.transfer.local_pages import FrozenLocal
+from lastgood_server.cluster.transfer.local_pages import LocalState
 from lastgood_server.cluster.transfer.manifest import META, UNDO, Manifest, chunk_rows
 from lastgood_server.cluster.transfer.progress_file import KEY_BYTES
 from lastgood_server.cluster.transfer.receiver import FetchRequest
@@ -62,7 +63,7 @@ class Round:
     def __init__(
         self,
         manifest: Manifest,
-        local: FrozenLocal,
+        local: LocalState,
         received_leaves: Mapping[bytes, bytes],
         frame_bytes: int = frames.PAGES_BYTES_MAX,
     ) -> None:

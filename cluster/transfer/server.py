@@ -29,9 +29,9 @@ from lastgood_server.wal.checks import invariant
 
 log = get_log("cluster.transfer")
 
-SWEEP_S: Final = 1.0
+SWEEP_INTERVAL_S: Final = 1.0
 # A receiver is disconnected after this much silence. An idle one sends PING every five seconds.
-IDLE_MS: Final = 30_000
+IDLE_TIMEOUT_MS: Final = 30_000
 HANDSHAKE_MS: Final = 5_000
 CONNECTIONS_MAX: Final = 32
 HANDSHAKES_MAX: Final = 64  # concurrent TLS handshakes
@@ -117,7 +117,7 @@ class TransferServer:
 
     def _accept_loop(self) -> None:
         listener = self._listener
-        invariant(listener is not None, "the listener is bound")
+        invariant(listener is not None, "the listener must be bound before it accepts connections")
         while not self._closed and listener is not None:
             try:
                 sock, address = listener.accept()
@@ -194,7 +194,7 @@ class TransferServer:
                 with self._lock:
                     self._handshakes[sock] = self._handshakes.pop(plain_sock, self._now())
                 sock.do_handshake()
-            return TransferSocket(sock, silence_ms=IDLE_MS, send_ms=IDLE_MS)
+            return TransferSocket(sock, silence_ms=IDLE_TIMEOUT_MS, send_ms=IDLE_TIMEOUT_MS)
         except (OSError, ValueError) as error:
             if isinstance(error, ssl.SSLError):
                 self._on_handshake_failed(error)
@@ -234,8 +234,6 @@ class TransferServer:
             connection.release()
 
     def _sweep_loop(self) -> None:
-        """Releases expired checkpoints. It has its own thread, because freeing a large one would block the
-        event loop.
-        """
-        while not self._stopped.wait(SWEEP_S):
+        """Releases expired checkpoints. Freeing a large one would block the event loop, so this has a thread."""
+        while not self._stopped.wait(SWEEP_INTERVAL_S):
             self.pins.sweep()

@@ -4,6 +4,8 @@ A session begins with exactly one HELLO. A manifest request then pins a checkpoi
 its leaves, chunks and pages until it sends BYE. FIND_PAGES needs no checkpoint.
 
 The receiver keeps all progress that is needed to resume, so another node can take over if this one fails.
+
+frames.py describes the frames, and the package docstring defines leaves, chunks and slots.
 """
 
 from __future__ import annotations

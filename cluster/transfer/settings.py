@@ -42,8 +42,8 @@ class TransferContext(msgspec.Struct, frozen=True):
     """The dependencies that all incoming transfers of a node share. `now` returns monotonic seconds."""
 
     cluster_id: str
-    node: str
-    bucket: TokenBucket
+    node: str  # this node's ID
+    bucket: TokenBucket  # the rate limit
     now: Callable[[], float]
     settings: TransferSettings = TransferSettings()
     tls: ssl.SSLContext | None = None

@@ -1,4 +1,4 @@
-"""The heap slots into which a snapshot transfer receives its pages.
+"""The slots (page positions in the heap) into which a snapshot transfer receives its pages.
 
 An expected page is first *planned*, which gives it a slot. It is *verified* once bytes that match its digest have been
 written to that slot, and *durable* once they are synced and recorded in the progress file. A page that is no longer
@@ -62,10 +62,8 @@ class SlotPool:
     def check_slots_unused(self) -> None:
         """Raises InvalidTransferData if a loaded plan lists a slot twice, or one that holds other data.
 
-        It precedes `retain`.
-
         A progress file that was restored from a backup could otherwise assign a wrong digest to a slot in use. The
-        intact page would then count as corrupt, and a repair would overwrite it.
+        intact page would then count as corrupt, and a repair would overwrite it. Call this before `retain`.
         """
         slots = self.slots[(self.slots != NO_SLOT) & (self.slots < self.heap.slots)]
         if len(np.unique(slots)) != len(slots):
@@ -111,10 +109,10 @@ class SlotPool:
     def write(self, ordinals: np.ndarray, pages: memoryview) -> None:
         """Verifies received pages and writes them to their slots.
 
-        Raises InvalidTransferData, and writes nothing, on a mismatch.
-
         The pages are hashed while they are still in the CPU cache. They are written with `pwrite`, because writing to
         the memory map would cost a page fault each.
+
+        Raises InvalidTransferData, and writes nothing, if a page does not match its digest.
         """
         if not len(ordinals) and not len(pages):
             return  # The sender lacks all pages of this request.
@@ -125,7 +123,7 @@ class SlotPool:
         if len(actual_digests) != expected_digests.size or actual_digests != expected_digests.tobytes():
             raise InvalidTransferData(f"some of {len(ordinals)} pages do not match their digests")
         slots = self.slots[ordinals]
-        invariant((slots != NO_SLOT).all(), "a received page has a slot (invariant 7)")
+        invariant((slots != NO_SLOT).all(), "every received page must have a slot")
         offset = 0
         for first_slot, count in runs_of(slots):
             self._file.pwrite(pages[offset : offset + count * page_size], first_slot * page_size)
@@ -152,11 +150,11 @@ class SlotPool:
         Pages arrive roughly in order, so the search ends after a long stretch without a match.
         """
         unverified_ordinals = np.flatnonzero(~self.verified & (self.slots != NO_SLOT))
-        batch_pages = max(1, (1 << 20) // self.heap.page_size)
+        pages_per_batch = max(1, (1 << 20) // self.heap.page_size)
         hits_by_batch = []
         gap_bytes = 0
-        for start in range(0, len(unverified_ordinals), batch_pages):
-            batch = unverified_ordinals[start : start + batch_pages]
+        for start in range(0, len(unverified_ordinals), pages_per_batch):
+            batch = unverified_ordinals[start : start + pages_per_batch]
             hits = batch[self._are_written(batch)]
             if len(hits):
                 self._rewrite(hits)
@@ -208,12 +206,12 @@ def release_slots(on_loop: OnLoop, heap: Heap, slots: U32) -> None:
         on_loop(partial(heap.release, slots[start : start + SLOTS_PER_TICK]))
 
 
-def _reclaim_some_slots(heap: Heap, needed_slots: int) -> bool:
+def _reclaim_some_slots(heap: Heap, needed_slot_count: int) -> bool:
     """Frees the slots of some unused leaves, unless enough slots are free. Returns whether it did any work.
 
     A replaced state can leave a hundred thousand such leaves, so each call works for only about a millisecond.
     """
-    if heap.free_slots >= needed_slots or not heap.released:
+    if heap.free_slots >= needed_slot_count or not heap.released:
         return False
     heap.collect_some()
     return True

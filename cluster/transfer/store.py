@@ -10,6 +10,9 @@ requests for pages. After the final `sync`, `leaves` and `chunks` supply the new
 - A planned slot is released only after the progress file has durably stopped claiming it.
 - `done_bytes` never decreases during a transfer.
 - Slots are allocated and released on the event loop, through `on_loop`. The other work runs on the transfer's threads.
+
+The package docstring defines leaves, chunks and slots. A page's *ordinal* is its row number in a `SlotPool`. Numbered
+invariants are those of docs/internals/architecture.md.
 """
 
 from __future__ import annotations
@@ -35,7 +38,7 @@ from lastgood_server.cluster.transfer.leaf_entries import (
     encode_leaf,
     merge,
 )
-from lastgood_server.cluster.transfer.local_pages import FrozenLocal
+from lastgood_server.cluster.transfer.local_pages import LocalState
 from lastgood_server.cluster.transfer.loop_calls import OnLoop
 from lastgood_server.cluster.transfer.manifest import (
     UNDO,
@@ -166,7 +169,7 @@ class TransferStore:
         elif record.kind is ProgressRecord.CHUNK:
             nbytes = record.nbytes - DIGEST_BYTES
             if nbytes < 0:
-                raise InvalidTransferData(f"a chunk of {record.nbytes} bytes")
+                raise InvalidTransferData(f"truncated chunk of {record.nbytes} bytes")
             self._chunks[bytes(payload[:DIGEST_BYTES])] = record.offset + DIGEST_BYTES, nbytes
         elif record.kind is ProgressRecord.PLAN:
             plan = decode_plan(payload)
@@ -175,7 +178,7 @@ class TransferStore:
             self._load_spans(record)
 
     def _load_spans(self, record: LoadedRecord) -> None:
-        """Applies a DURABLE or GIVEN_BACK record to its pool."""
+        """Applies a DURABLE or RELEASED record to its pool."""
         page_size = int.from_bytes(record.payload[:PAGE_SIZE_BYTES], "big")
         pool = self._pools[page_size]
         for start, stop in np.frombuffer(record.payload, SPAN, offset=PAGE_SIZE_BYTES).tolist():
@@ -220,7 +223,7 @@ class TransferStore:
 
     def release_some(self, count: int) -> bool:
         """Releases a batch of slots after `remove_file`, and returns whether any remain. Runs on the event loop."""
-        invariant(not self._progress.exists, "the progress file goes before its slots")
+        invariant(not self._progress.exists, "the progress file must be deleted before its slots are released")
         for page_size, pool in list(self._pools.items()):
             if pool.release(count):
                 return True
@@ -286,9 +289,7 @@ class TransferStore:
         log.info("transfer.progress_compacted", before_bytes=bytes_before, bytes=self._progress.nbytes)
 
     def discard(self) -> None:
-        """Discards the whole transfer: durably deletes the file, and then releases its slots. Runs on the
-        event loop.
-        """
+        """Durably deletes the progress file, and then releases its slots. Runs on the event loop."""
         self.remove_file()
         while self.release_some(SLOTS_PER_RELEASE):
             pass
@@ -296,7 +297,7 @@ class TransferStore:
 
     # ------------------------------------------------------------ what is missing
 
-    def compare(self, manifest: Manifest, local: FrozenLocal) -> tuple[FetchRequest, ...]:
+    def compare(self, manifest: Manifest, local: LocalState) -> tuple[FetchRequest, ...]:
         """Starts a round, and returns requests for the leaves and chunks that this node lacks.
 
         Raises CheckpointDiskFull.
@@ -350,7 +351,7 @@ class TransferStore:
         self.sync()
         for page_size, ordinals in outdated_ordinals.items():
             with self._lock:
-                self._progress.append(ProgressRecord.GIVEN_BACK, *encode_spans(page_size, ordinals))
+                self._progress.append(ProgressRecord.RELEASED, *encode_spans(page_size, ordinals))
             self._progress.sync()  # The record must be durable before any of these slots can be reused.
             release_slots(self._on_loop, self._pools[page_size].heap, self._pools[page_size].clear(ordinals))
         return True
@@ -388,8 +389,9 @@ class TransferStore:
             self._check_disk_space(self.stored_manifest, nbytes)
 
     def _assign_ordinals(self, pool: SlotPool, digests: np.ndarray) -> np.ndarray:
-        """Returns the ordinal of each digest in the pool. Pages that no earlier plan contains get new rows
-        and slots.
+        """Returns the ordinal of each digest in the pool.
+
+        Pages that no earlier plan contains get new rows and slots.
         """
         planned_ordinals = np.flatnonzero(pool.slots != NO_SLOT)
         # The index returns 0 for an unknown digest, so it stores each ordinal plus 1.
@@ -425,7 +427,7 @@ class TransferStore:
         received_leaves = decode_leaves(body)
         requested_leaves = current_round.wanted_leaves[request.start : request.stop]
         if [leaf_id for leaf_id, _, _, _ in received_leaves] != [leaf.leaf_id for leaf in requested_leaves]:
-            raise InvalidTransferData("leaves that were not asked for")
+            raise InvalidTransferData("the received leaves are not the requested ones")
         leaves_to_refetch = list[WantedLeaf]()
         verified_leaves = dict[bytes, bytes]()
         for (leaf_id, positions, entries, encoded_entries), (_, since) in zip(
@@ -458,9 +460,7 @@ class TransferStore:
     def store_refs(self, request: FetchRequest, body: bytes, codec: PageCodec) -> tuple[FetchRequest, ...]:
         """Completes the chunks of a REFS response with local pages, and verifies and stores them.
 
-        Raises InvalidTransferData.
-
-        Returns requests for the full form of the chunks that could not be completed.
+        Returns requests for the full form of the chunks that could not be completed. Raises InvalidTransferData.
         """
         current_round = self._current_round()
         raw_bytes, compressed = frames.decode_refs_body(body)
@@ -507,8 +507,10 @@ class TransferStore:
     def store_pages(
         self, request: FetchRequest, body: memoryview, codec: PageCodec
     ) -> tuple[int, tuple[FetchRequest, ...]]:
-        """Verifies received pages and writes them to their slots. Returns their size in bytes, and requests for the
-        pages that the sender lacks. Raises InvalidTransferData."""
+        """Verifies received pages and writes them to their slots.
+
+        Returns their size in bytes, and requests for the pages that the sender lacks. Raises InvalidTransferData.
+        """
         current_round = self._current_round()
         pool, ordinals = current_round.pages_of(request)
         is_included, payload = frames.split_pages(body, len(ordinals))
@@ -533,7 +535,7 @@ class TransferStore:
     # ------------------------------------------------------------ reading the result
 
     @property
-    def local(self) -> FrozenLocal:
+    def local(self) -> LocalState:
         """This node's own state, with which the manifest was compared."""
         return self._current_round().local
 

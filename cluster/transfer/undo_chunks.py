@@ -5,6 +5,9 @@ row blocks, a chunk never spans two spaces or two groups of 64 versions (LVCs). 
 end and gains some at the other, the chunks in between therefore stay the same.
 
 A chunk also lists the whole pages within its before-images, which can be sent as digests (undo_refs.py).
+
+A space's *undo window* is the range of its versions that have undo records. *Row blocks* carry many small spaces
+together (row_blocks.py). undo_reader.py defines blobs and pieces.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 A *blob* holds the records of all spaces that one log entry wrote to, and is stored as one or more *pieces*. Records are
 yielded by space and version (LVC), but are read in large batches and in log order, so that a batch reads each blob
 once.
+
+A *hole* is a piece that is no longer stored, because all its records were evicted. A space's *undo window* lists its
+remaining records (node/undo/window.py), and its *uid* is its internal ID.
 """
 
 from __future__ import annotations

@@ -46,7 +46,7 @@ def decode_refs(body: memoryview, chunk_sizes: list[int], find_pages: FindPages)
     offset = 0
     for chunk_bytes in chunk_sizes:
         if len(body) - offset < REFS_HEADER.size:
-            raise InvalidTransferData("references end in a head")
+            raise InvalidTransferData("references end with a truncated header")
         length, page_shift, reserved, page_count = REFS_HEADER.unpack_from(body, offset)
         offset += REFS_HEADER.size
         if page_shift not in PAGE_SHIFTS or reserved or length > len(body) - offset:

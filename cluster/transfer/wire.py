@@ -1,5 +1,4 @@
-"""The blocking sockets of snapshot transfers, which send whole frames, receive exact byte counts and time out on
-silence.
+"""The blocking sockets of snapshot transfers, which send and receive whole frames, and time out on silence.
 
 System calls are deliberately large. Without TLS, one call can move a whole frame without holding the GIL, so the
 process's event loop can keep sending heartbeats.
@@ -86,12 +85,11 @@ class TransferSocket:
         self.received_bytes = 0
         if self._tls is not None:
             # OpenSSL does not allow concurrent calls on one connection. Calls are therefore nonblocking and hold a
-            # lock,
-            # which is released while waiting.
+            # lock, which is released while waiting.
             self._lock = threading.Lock()
             sock.setblocking(False)
         else:
-            # Unlike Python's timeouts, the kernel's work with MSG_WAITALL, which receives a frame in one call.
+            # Unlike Python's timeouts, kernel timeouts work with MSG_WAITALL, which receives a frame in one call.
             sock.settimeout(None)
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, _timeval(silence_ms))
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, _timeval(send_ms))
