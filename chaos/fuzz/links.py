@@ -30,7 +30,7 @@ ENTRY_CRC_FIELD: Final = 4
 
 def raft_frame_head(raw: bytes) -> None:
     try:
-        kind, payload_bytes, _ = raft.parse_head(raw[:12].ljust(12, b"\0"))
+        kind, payload_bytes, _ = raft.parse_frame_header(raw[:12].ljust(12, b"\0"))
     except raft.BadFrame:
         return
     invariant(
@@ -53,7 +53,7 @@ def raft_message_sealed(raw: bytes) -> None:
     header_bytes = int.from_bytes(raw[:2], "big")
     header = raw[2 : 2 + header_bytes]
     commands = raw[2 + header_bytes :]
-    raft_message(raft.MESSAGE_HEAD.pack(len(header), zlib.crc32(header)) + header + commands)
+    raft_message(raft.MESSAGE_HEADER.pack(len(header), zlib.crc32(header)) + header + commands)
     try:
         descriptors = msgspec.msgpack.decode(header)["entries"]
         offset = 0
@@ -64,7 +64,7 @@ def raft_message_sealed(raw: bytes) -> None:
         header = msgspec.msgpack.encode({**msgspec.msgpack.decode(header), "entries": descriptors})
     except Exception:
         return  # The header has no well-formed entries, so there are no more checksums to correct.
-    raft_message(raft.MESSAGE_HEAD.pack(len(header), zlib.crc32(header)) + header + commands[:offset])
+    raft_message(raft.MESSAGE_HEADER.pack(len(header), zlib.crc32(header)) + header + commands[:offset])
 
 
 def _check_message(message: dict[str, Any], wire_bytes: int) -> None:
@@ -161,7 +161,7 @@ def raft_link(raw: bytes) -> None:
         if kind & 0x80:
             link.data_received(payload)  # without a frame header
             continue
-        frame_header = raft.HEAD.pack(len(payload), kind, flags & 1, 0, 0)[:8]
+        frame_header = raft.FRAME_HEADER.pack(len(payload), kind, flags & 1, 0, 0)[:8]
         link.data_received(frame_header + zlib.crc32(frame_header).to_bytes(4, "big") + payload)
 
 
