@@ -13,7 +13,13 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from lastgood_server.cluster.consensus.frames import PROTOCOL_VERSION, Hello, RaftFrameKind, encode_hello, frame_head
+from lastgood_server.cluster.consensus.frames import (
+    PROTOCOL_VERSION,
+    Hello,
+    RaftFrameKind,
+    encode_hello,
+    pack_frame_header,
+)
 from lastgood_server.cluster.transfer import frames as transfer
 from lastgood_server.tools.local import LocalCluster
 from tests.system.attacks import FRAMES, GET, REQUESTS, UPGRADE
@@ -167,8 +173,8 @@ def test_raft_port_accepts_only_members(watched: Watched) -> None:
         raft_hello("another-cluster", "n2", "n1"),
         raft_hello(watched.cluster.cluster_id, "n9", "n1"),
         raft_hello(watched.cluster.cluster_id, "n2", "n3"),
-        frame_head(RaftFrameKind.HELLO, 60_000) + bytes(100),  # the rest never comes
-        frame_head(RaftFrameKind.MESSAGE, 100) + bytes(100),  # before any hello
+        pack_frame_header(RaftFrameKind.HELLO, 60_000) + bytes(100),  # the rest never comes
+        pack_frame_header(RaftFrameKind.MESSAGE, 100) + bytes(100),  # before any hello
     ):
         _, closed = answer_to(address, raw)
         assert closed, raw[:40]

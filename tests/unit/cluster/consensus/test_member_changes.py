@@ -15,7 +15,7 @@ def member(number):
     return MemberRecord(f"n{number}", "x", f"h:{number}1", f"h:{number}2", f"http://h:{number}3")
 
 
-def changes_of(members, *, configured_at, committed):
+def changes_of(members, *, configuration_index, committed):
     """The leader's, with as much of a core as answering without a new entry needs."""
     configuration = Configuration(3, tuple(members))
     core = SimpleNamespace(
@@ -25,7 +25,7 @@ def changes_of(members, *, configured_at, committed):
         addresses={},
         membership=SimpleNamespace(
             configuration=configuration,
-            configured_at=configured_at,
+            configuration_index=configuration_index,
             accepting_writes=True,
             voters=configuration.voters,
             followers=[],
@@ -42,12 +42,12 @@ def changes_of(members, *, configured_at, committed):
 def test_adding_an_existing_member_succeeds_only_after_its_entry_is_committed(committed, kind):
     """Found by seed 536 of the simulation of whole clusters: an uncommitted learner was answered with 200, and lost."""
     found = []
-    changes_of([member(1), member(2)], configured_at=7, committed=committed).add(member(2), found.append)
+    changes_of([member(1), member(2)], configuration_index=7, committed=committed).add(member(2), found.append)
     assert [type(outcome) for outcome in found] == [kind]
 
 
 @pytest.mark.parametrize(("committed", "kind"), [(6, NotSubmitted), (7, Declined)])
 def test_removed_member_is_not_found_only_after_the_removal_is_committed(committed, kind):
     found = []
-    changes_of([member(1)], configured_at=7, committed=committed).remove("n2", found.append)
+    changes_of([member(1)], configuration_index=7, committed=committed).remove("n2", found.append)
     assert [type(outcome) for outcome in found] == [kind]

@@ -42,9 +42,9 @@ def test_configuration_takes_effect_when_appended_and_is_undone_when_truncated()
     assert first is not None and members.voters == {"a", "b", "c"}
     fewer = first.without("c")
     solo.append("b", 1, (3, 1), [(command(fewer), 4, 1)], commit=3)
-    assert members.voters == {"a", "b"} and members.configured_at == 4
+    assert members.voters == {"a", "b"} and members.configuration_index == 4
     solo.append("c", 2, (3, 1), puts(4, 6, term=2), commit=3)
-    assert members.configuration == first and members.configured_at == 2
+    assert members.configuration == first and members.configuration_index == 2
 
 
 def test_configuration_is_restored_from_the_journal() -> None:

@@ -40,7 +40,7 @@ def test_s8_apply_without_a_result_stops_the_node() -> None:
     solo = Solo()
     solo.machine.apply = lambda index, term, raw: None
     solo.append("b", 1, (1, 0), puts(2, 4), commit=3)
-    with pytest.raises(InvariantViolation, match="apply answers"):
+    with pytest.raises(InvariantViolation, match="apply must return a result"):
         solo.tick()
 
 

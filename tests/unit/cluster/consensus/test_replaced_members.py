@@ -138,7 +138,7 @@ def test_deposed_leader_responds_to_an_old_read_without_an_append():
     old.machine.jobs_may_end = True
     old.core.tick()
     assert [message["type"] for sender, _, message in cluster.sent if sender == old.id] == ["read_answer"]
-    with pytest.raises(InvariantViolation, match="only a leader sends appends"):
+    with pytest.raises(InvariantViolation, match="only a leader may send appends"):
         old.core.flow.send_now()
 
 

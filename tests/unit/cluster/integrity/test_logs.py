@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from lastgood_server.chaos.sim.disk import SimDisk
-from lastgood_server.cluster.integrity.logs import LogDamages
+from lastgood_server.cluster.integrity.logs import LogRepairer
 from lastgood_server.cluster.integrity.repairs import NodeRepairs
 from lastgood_server.cluster.transfer.frames import InvalidTransferData
 from lastgood_server.cluster.transfer.settings import PeerAddress
@@ -34,7 +34,7 @@ def keeper() -> SimpleNamespace:
 
 
 class Logs:
-    """LogDamages over a real journal of several segments, on a disk in memory."""
+    """LogRepairer over a real journal of several segments, on a disk in memory."""
 
     def __init__(self) -> None:
         self.disk, self.keeper = SimDisk(2), keeper()
@@ -46,7 +46,7 @@ class Logs:
             self.journal.append(rng.randbytes(1500), index, 1)
             self.journal.sync_now()
         self.undo: list[Corrupt] = []
-        self.damages = LogDamages(
+        self.damages = LogRepairer(
             journal=self.journal,
             keeper=self.keeper,
             drop_segment=self.journal.drop_through,

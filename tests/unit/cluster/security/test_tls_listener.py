@@ -143,7 +143,7 @@ async def drain_beside_a_slow_client(server, client):
         return response
 
     served = ConnectionServer(answer, Metrics(), ConnectionLimits(), uses_tls=True)
-    listener = await listeners.listen_on(served, "127.0.0.1", 0, tls=server, handshake_s=5, greeting_max=16)
+    listener = await listeners.listen_on(served, "127.0.0.1", 0, tls=server, handshake_s=5, handshakes_max=16)
 
     def ask():
         plain = socket.socket()

@@ -247,7 +247,7 @@ async def test_state_with_a_wrong_digest_leaves_no_undo_records(world, tmp_path,
     def once_other(manifest):
         if not looked:
             looked.append(manifest)
-            with pytest.raises(InvalidTransferData, match="named"):
+            with pytest.raises(InvalidTransferData, match=r"at index \d+, expected"):
                 install(msgspec.structs.replace(manifest, content=bytes(16)))
             looked.append(receiver.node.storage.undo.live_bytes)
         return install(manifest)

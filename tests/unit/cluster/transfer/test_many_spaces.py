@@ -183,7 +183,7 @@ class Waiting:
 
 
 def test_receiver_waits_only_while_the_sender_reports_progress(monkeypatch):
-    monkeypatch.setattr("lastgood_server.cluster.transfer.frame_reader.WAITS_MAX", 3)
+    monkeypatch.setattr("lastgood_server.cluster.transfer.frame_reader.WAIT_FRAMES_MAX", 3)
     moving, stuck = Waiting([step // 3 for step in range(40)]), Waiting([7] * 40)
     FrameReader(moving, moving).run()
     assert moving.left == 0
