@@ -25,7 +25,7 @@ ENDED_ABSENCES_MAX: Final = 16
 class AbsenceTracker:
     """Reports members that become unreachable or return. It must be used on the event loop's thread.
 
-    `emit(type, **facts)` publishes a node-local event.
+    `emit(type, **fields)` publishes a node-local event.
     """
 
     def __init__(self, emit: Callable[..., None]) -> None:

@@ -24,12 +24,12 @@ INCARNATION_BYTES: Final = 16
 
 
 class WrongFolder(Exception):
-    """The data directory belongs to another node or cluster. The message names its owner and this node."""
+    """The data directory belongs to another node or cluster. The message names that node and this one."""
 
 
 @dataclass(frozen=True)
 class Identity:
-    """The owner of a data directory.
+    """Identifies a data directory, and the node and cluster that it belongs to.
 
     `incarnation` is chosen at random for each new directory, so it changes when a node's disk is replaced.
     """
@@ -66,7 +66,7 @@ def load(disk: Disk, directory: str, *, cluster_id: str, node_id: str, name: str
 
 
 def read(disk: Disk, directory: str, *, name: str = IDENTITY_FILE) -> Identity | None:
-    """Returns the directory's identity without checking its owner, or None if it has none. Raises Corrupt."""
+    """Returns the directory's identity whichever node it names, or None if it has none. Raises Corrupt."""
     path = posixpath.join(directory, name)
     try:
         file = disk.open(path)
@@ -91,7 +91,7 @@ def rename_cluster(disk: Disk, directory: str, identity: Identity, cluster_id: s
 def stage(disk: Disk, directory: str, *, cluster_id: str, node_id: str) -> Identity:
     """Durably writes `identity.new`, reusing any identity from an interrupted first start.
 
-    `activate_staged` activates it.
+    It takes effect when the caller calls `activate_staged`.
     """
     disk.makedirs(directory)
     staged_identity = None

@@ -23,9 +23,7 @@ Post = Callable[[Callable[[], object]], object]  # schedules a function on the e
 
 
 class Pool:
-    """A thread pool that ignores work after `shutdown`, because the event loop's last callbacks may still
-    submit some.
-    """
+    """A thread pool that ignores work after `shutdown`, which the event loop's last callbacks may still submit."""
 
     def __init__(self, workers: int, name: str) -> None:
         self._executor = ThreadPoolExecutor(workers, thread_name_prefix=name)
@@ -128,9 +126,7 @@ async def in_thread(submit: Post, post: Post, work: Callable[[], T]) -> T:
 
 
 async def join_without_blocking(pieces: list[bytes]) -> bytes:
-    """Concatenates byte strings. Large results are built in a thread, because `bytes.join` releases the GIL
-    for them.
-    """
+    """Concatenates byte strings. Large results are built in a thread, where `bytes.join` releases the GIL."""
     is_short = sum(map(len, pieces)) <= INLINE_JOIN_BYTES_MAX
     return b"".join(pieces) if is_short else await asyncio.to_thread(b"".join, pieces)
 
@@ -141,11 +137,11 @@ async def drain_slices(
     wait_until_readable: Callable[[], Awaitable[None]],
     count_readers: Callable[[], int] = lambda: 1,
 ) -> Any:
-    """Advances `slices` for a few milliseconds per iteration of the event loop, until it yields a result other than
-    None.
+    """Runs a long read for a few milliseconds per iteration of the event loop, and returns its result.
 
-    `now` returns monotonic seconds. `wait_until_readable` is awaited before each round, and returns once the state may
-    be read. `count_readers` returns the number of reads that share `SLICE_S`. See node/reads/long_reads.py.
+    `slices` yields None after each small portion of work, and finally the result (node/reads/long_reads.py). `now`
+    returns monotonic seconds. `wait_until_readable` is awaited before each round, and returns once the state may be
+    read. `count_readers` returns the number of reads that share `SLICE_S`.
     """
     while True:
         await wait_until_readable()

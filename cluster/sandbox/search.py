@@ -1,4 +1,8 @@
-"""Walks back through the versions of a space to the last good value of each bad member."""
+"""Walks back through the versions of a space to the last good value of each bad member.
+
+Jobs and steps are described in tasks.py, and groups in judges.py. A *waypoint* is a version that is still needed when
+the search continues. The *trail* is a shortened list of steps that leads through only the waypoints.
+"""
 
 from __future__ import annotations
 
@@ -32,12 +36,12 @@ class Search:
         pending_groups = criteria.group_verdicts(dict.fromkeys(bad_bindings, True))
         groups = list(pending_groups)
         positions = {group: position for position, group in enumerate(groups)}
-        rollbacks_ahead = sorted(job.parts)  # the resulting and the target version of each partial rollback
+        rollbacks_ahead = sorted(job.partial_rollbacks)  # the resulting and the target version of each partial rollback
         rollbacks_passed: list[tuple[int, bytes, bytes]] = []  # the target version, and the contents before and after
         last_index = -1
         last_content = job.content
         for index, (step, content) in enumerate(zip(job.steps, job.older_contents(), strict=True)):
-            if index > job.known and perf_counter() > until_s:
+            if index > job.examined_count and perf_counter() > until_s:
                 self.paused_at = index
                 break
             while rollbacks_ahead and rollbacks_ahead[-1][0] > step.lvc:
@@ -47,9 +51,11 @@ class Search:
             last_index = index
             last_content = content
 
-            if index < job.known:  # judging these again could use up the time of every task
+            if index < job.examined_count:  # judging these again could use up the time of every task
                 good_groups = [
-                    groups[position] for position in job.good.get(step.lvc, ()) if groups[position] in pending_groups
+                    groups[position]
+                    for position in job.good_groups_by_lvc.get(step.lvc, ())
+                    if groups[position] in pending_groups
                 ]
             else:
                 good_groups = judge.good_groups(content, pending_groups) if job.is_in_effect(step.lvc) else []

@@ -26,16 +26,16 @@ class LoopBudget:
         *,
         tick_s: float = TICK_S,
         clock_s: Callable[[], float] = time.perf_counter,
-        processor_s: Callable[[], float] | None = None,
+        cpu_time_s: Callable[[], float] | None = None,
     ) -> None:
-        """If the CPU clock `processor_s` is given, the second half of each tick is measured with it.
+        """If the CPU clock `cpu_time_s` is given, the second half of each tick is measured with it.
 
         On a busy machine, the tick could otherwise expire before any work is done. Reading the CPU clock takes longer
         than a typical request, so the first half avoids it.
         """
-        self._tick_s = tick_s if processor_s is None else tick_s / 2
+        self._tick_s = tick_s if cpu_time_s is None else tick_s / 2
         self._clock_s = clock_s
-        self._cpu_time_s = processor_s
+        self._cpu_time_s = cpu_time_s
         self._loop = asyncio.get_running_loop()
         self._is_tick_started = False
         self._deadline_s = 0.0  # the earliest time at which the tick can expire

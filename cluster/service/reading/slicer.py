@@ -1,7 +1,7 @@
 """Runs long reads, such as diffs, dry runs and reads of the undo window, a few milliseconds at a time.
 
-Between two slices, the event loop serves other requests, applies entries and sends heartbeats. See
-node/reads/long_reads.py.
+Each of these portions of work is a *slice*. Between two slices, the event loop serves other requests, applies entries
+and sends heartbeats. See node/reads/long_reads.py.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ class Slicer:
         self._spawn(self._run_slices(make_slices, on_result, release_and_reply))
 
     async def _run_slices(self, make_slices: MakeSlices, on_result: OnResult, reply: Reply) -> None:
-        """Avoids reference cycles, which would keep a result of megabytes alive until the next garbage collection."""
+        """Runs a read to its end. It avoids reference cycles, which would keep a result of megabytes in memory."""
         try:
             async with self._running_slots:
                 outcome = await drain_slices(

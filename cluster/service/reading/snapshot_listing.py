@@ -31,7 +31,7 @@ CHUNK_SNAPSHOTS_MAX: Final = 32
 
 class ListedSnapshot(NamedTuple):
     info: SnapshotInfo
-    root: bytes | None  # None if it has yet to be computed
+    root: bytes | None  # the Merkle root, or None if it has yet to be computed
 
 
 class SnapshotListings:

@@ -23,7 +23,7 @@ class ReportDeadline:
     async def read(self, start_read: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Returns the result of a read, or raises ProblemError at the deadline.
 
-        A late read is abandoned but not cancelled, because it may be writing a period of the archive.
+        A late read is abandoned but not cancelled, because it may be writing pending changes to the archive.
         """
         if self.until_s is None:
             return await start_read()

@@ -12,7 +12,7 @@ import msgspec
 
 from lastgood_server.cluster.answer import ProblemError
 from lastgood_server.cluster.sandbox.process import UNAVAILABLE, Sandbox, SandboxResponse, StateRefusal
-from lastgood_server.cluster.sandbox.states import Many, Task
+from lastgood_server.cluster.sandbox.states import Task, TaskBatch
 
 SHORT_TASK_BYTES_MAX: Final = 256 << 10  # a task is short if its states total at most this size
 # Each share limits the total size of the states that are loaded concurrently. While a state is sent to a process and
@@ -145,7 +145,7 @@ class Decoders:
 
 async def _send_batch(process: Sandbox, tasks: list[Task]) -> list[SandboxResponse]:
     try:
-        return _decode_results(await process.do(Many(tasks)))
+        return _decode_results(await process.do(TaskBatch(tasks)))
     except StateRefusal as refusal:
         if len(tasks) == 1 or refusal.code == UNAVAILABLE:
             return [SandboxResponse(refusal.code, str(refusal).encode())] * len(tasks)

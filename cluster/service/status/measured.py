@@ -15,15 +15,15 @@ ABORTS: Final = frozenset({"abortUpdate", "abortSpaceUpdate"})
 MEASURED: Final = SNAPSHOTS | ROLLBACKS | ABORTS
 
 
-def measured(metrics: Metrics, op: str, reply: Reply, *, leads: bool) -> Reply:
-    """Wraps `reply` so that it records the outcome. Unless this node `leads`, only server errors are recorded."""
+def measured(metrics: Metrics, op: str, reply: Reply, *, is_leader: bool) -> Reply:
+    """Wraps `reply` so that it records the outcome. On a follower, only server errors are recorded."""
     started_s = perf_counter()
 
     def record_and_reply(response: Answer) -> None:
         seconds = perf_counter() - started_s
         ok = response.status < 400
         is_server_error = response.status >= 500
-        if not response.replayed and (leads or is_server_error):
+        if not response.replayed and (is_leader or is_server_error):
             if op in SNAPSHOTS:
                 metrics.snapshot_done(seconds, ok=ok)
             elif is_server_error or (ok and op in ROLLBACKS):  # a mistyped label does not count as a failed rollback

@@ -70,7 +70,7 @@ class Batcher:
 
     def __init__(self, limits: BatchLimits) -> None:
         self.limits = limits
-        self.in_flight = 0
+        self.in_flight = 0  # the number of batches
         self.queued_bytes = 0
         self._queue: deque[tuple[LogOperation, Reply, int]] = deque()  # the last field is the estimated size in bytes
         # Arrival times are recorded per loop tick, as (`_added_count` at the start of the tick, start time).
@@ -87,7 +87,7 @@ class Batcher:
         self._refused_at_ms = -inf
 
     def begin_tick(self, now_ms: float) -> None:
-        """Begins a tick of the loop. Operations added in it count as queued at `now_ms`."""
+        """Begins a *tick*, or iteration, of the event loop. Operations added in it count as queued at `now_ms`."""
         self._tick_started_ms = now_ms
         if not self._queue:
             self._ticks.clear()
@@ -257,9 +257,9 @@ class EntryTimestamper:
     count twice.
     """
 
-    def __init__(self, monotonic_ms: Callable[[], float], *, stands: bool = False) -> None:
+    def __init__(self, monotonic_ms: Callable[[], float], *, is_paused: bool = False) -> None:
         self._monotonic_ms = monotonic_ms
-        self.is_paused = stands
+        self.is_paused = is_paused
         self._log_ms = 0  # the newest timestamp seen in the applied log
         self._base_ms = 0  # the time of this clock at `_base_monotonic_ms`
         self._base_monotonic_ms = monotonic_ms()

@@ -5,8 +5,8 @@ they would fill both with parts, and none would commit before its client timed o
 until one of SLOTS_MAX slots is free, or refused shortly before its request would time out. It is then *running* until
 it is committed or abandoned.
 
-A stage that belongs to no running transaction, as after a refusal or the failure of a node, will never be committed.
-Its parts are dropped through the log.
+A *stage* holds the parts of one transaction (staging.py). A stage that belongs to no running transaction, as after a
+refusal or the failure of a node, will never be committed. Its parts are dropped through the log.
 """
 
 from __future__ import annotations

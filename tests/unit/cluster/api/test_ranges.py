@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from lastgood_server.cluster.answer import Answer, parse_wait_ms, rfc3339
 from lastgood_server.cluster.service.reading import etags
-from lastgood_server.cluster.service.reading.ranges import BadRange, Span, parse_range, select
+from lastgood_server.cluster.service.reading.ranges import BadRange, Span, parse_range, select_span
 
 
 def naive(size, first, last):
@@ -27,9 +27,9 @@ def test_range_selection_matches_reference_model(size, first, last):
     header = f"bytes={'' if first is None else first}-{'' if last is None else last}"
     if first is not None and last is not None and last < first:
         with pytest.raises(BadRange):
-            select(size, range_header=header, offset=None, length=None)
+            select_span(size, range_header=header, offset=None, length=None)
         return
-    span = select(size, range_header=header, offset=None, length=None)
+    span = select_span(size, range_header=header, offset=None, length=None)
     wanted = naive(size, first, last)
     if size == 0:
         assert span == Span(0, 0, 200)
@@ -42,7 +42,7 @@ def test_range_selection_matches_reference_model(size, first, last):
 
 @given(size=st.integers(0, 12), offset=st.none() | st.integers(0, 15), length=st.none() | st.integers(0, 15))
 def test_offset_and_length_match_slicing(size, offset, length):
-    span = select(size, range_header=None, offset=offset, length=length)
+    span = select_span(size, range_header=None, offset=offset, length=length)
     start = offset or 0
     if start > size:
         assert isinstance(span, Answer)
@@ -64,7 +64,7 @@ def test_malformed_range_is_rejected(header):
 
 @pytest.mark.parametrize("header", ["bytes=0-1,3-4", "bytes=0-0, -1", "lines=1-2", "lines=x"])
 def test_multiple_ranges_and_unknown_units_select_everything(header):
-    assert select(9, range_header=header, offset=None, length=None) == Span(0, 9, 200)
+    assert select_span(9, range_header=header, offset=None, length=None) == Span(0, 9, 200)
 
 
 @given(st.text(max_size=20))

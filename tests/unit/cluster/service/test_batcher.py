@@ -144,7 +144,7 @@ def test_timestamps_continue_from_the_log_and_never_decrease() -> None:
 
 def test_clock_is_paused_until_the_cluster_is_seen_running() -> None:
     clock = [500.0]
-    stamper = EntryTimestamper(lambda: clock[0], stands=True)
+    stamper = EntryTimestamper(lambda: clock[0], is_paused=True)
     stamper.follow(10_000)
     clock[0] += 60_000
     assert stamper.stamp() == 10_000

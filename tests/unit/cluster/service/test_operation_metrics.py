@@ -27,5 +27,5 @@ def test_outcomes_are_counted_but_a_mistyped_label_is_not_a_failure(op, role, st
         rollback_done=lambda seconds, ok: found.append(("rollback", ok)),
         snapshot_done=lambda seconds, ok: found.append(("snapshot", ok)),
     )
-    measured(metrics, op, answers.append, leads=role == "leader")(Answer(status, None))
+    measured(metrics, op, answers.append, is_leader=role == "leader")(Answer(status, None))
     assert found == counted and len(answers) == 1 and {row.id for row in OPERATIONS} >= MEASURED

@@ -72,17 +72,17 @@ class Ticks:
 
 
 def make(
-    in_flight: int = 1, on_answered: Callable[[], None] = lambda: None
+    in_flight: int = 1, after_replies: Callable[[], None] = lambda: None
 ) -> tuple[WritePipeline, Scripted, Room, Ticks]:
     consensus, room, ticks = Scripted(), Room(), Ticks()
     pipeline = WritePipeline(
         batcher=Batcher(BatchLimits(1 << 20, 100, 1 << 20, 3, in_flight)),
         stamper=EntryTimestamper(lambda: 7.0),
         proposer=consensus,
-        room=room,
+        disks=room,
         wall_ms=lambda: 42,
         call_soon=lambda call: ticks.due.append(call),
-        on_answered=on_answered,
+        after_replies=after_replies,
     )
     return pipeline, consensus, room, ticks
 
@@ -125,7 +125,7 @@ def test_operations_of_one_tick_share_a_command() -> None:
 def test_callback_runs_after_all_replies_of_a_batch() -> None:
     replies: list[Any] = []
     told: list[int] = []
-    pipeline, consensus, _, ticks = make(on_answered=lambda: told.append(len(replies)))
+    pipeline, consensus, _, ticks = make(after_replies=lambda: told.append(len(replies)))
     for _ in range(3):
         pipeline.submit(Tick(), 0, replies.append)
     ticks.run()
