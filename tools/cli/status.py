@@ -52,8 +52,8 @@ RETENTION_LIMIT_REASONS: Final = {
 def status(client: Client) -> None:
     """Show the leader, node and disk status, history retention, and any problems that need attention.
 
-    FREE is the free space on the node's disk. LAG is the number of log entries that it lacks. HISTORY is "complete" if
-    it has all the history that the other members have. Retention is that of the leader's archive.
+    FREE is the free space on the node's disk. LAG is the number of log entries that it lacks, if known. HISTORY is
+    "complete" if it has all the history that the other members have. Retention is that of the leader's archive.
 
     Piped output has no verdict and more columns. FULL IN is the time until the disk is full, at the rate of the last
     ten minutes. RESTART is "yes" if the other nodes can commit writes without this one. LIMITED BY shows a space that
@@ -147,7 +147,7 @@ def _show_cluster(client: Client, cluster: lastgood.ClusterStatus, **json_fields
 
 def _print_overview(out: Output, cluster: lastgood.ClusterStatus, warnings: list[str]) -> None:
     """Prints what follows the verdict on a terminal."""
-    rows = [_node_row(node) | {"state": node_state(node)} for node in cluster.nodes]
+    rows = [_node_row(node) | {"state": node_state(node), "lag_entries": _known_lag(node)} for node in cluster.nodes]
     out.show(rows, "node=id role state free lag=lag_entries version history")
     if cluster.identity:
         out.paragraph(f"Cluster {cluster.cluster_id} is at feature level {cluster.cluster_version}.")
@@ -160,6 +160,11 @@ def _print_overview(out: Output, cluster: lastgood.ClusterStatus, warnings: list
             previous_retention = retention
     for warning in warnings:
         out.paragraph(f"Warning: {warning}")
+
+
+def _known_lag(node: lastgood.NodeStatus) -> int | None:
+    """A new leader assumes a match index of 0 until a member responds, and so reports its whole log as the lag."""
+    return None if node.reachable is False and not node.match_index else node.lag_entries
 
 
 def _print_fleet_overview(
