@@ -587,15 +587,18 @@ def _print_authors(
 @click.command(epilog="\b\nExample:\n  lastgood wal room-17 --limit 20\n  lastgood wal room-17 --json | head -1")
 @click.argument("space", type=SPACE)
 @click.option("--from-seq", type=NON_NEGATIVE, default=0, help="Begin with this log_seq.")
+@click.option("--from-lvc", type=NON_NEGATIVE, default=0, help="Begin with the change that created this version.")
 @click.option("--limit", type=Integer(1), default=None, help="Maximum number of records to show.")
 @client_options
-def wal(client: Client, space: str, from_seq: int, limit: int | None) -> None:
+def wal(client: Client, space: str, from_seq: int, from_lvc: int, limit: int | None) -> None:
     """Show the undo log of a space, oldest first. With --json, also show the overwritten bytes."""
+    if from_seq and from_lvc:
+        raise click.UsageError("--from-seq and --from-lvc are mutually exclusive")
 
     async def read_records(store: lastgood.Store) -> list[lastgood.WalRecord]:
         handle = await store.space(space)
         records: list[lastgood.WalRecord] = []
-        async for record in handle.wal(from_seq, limit=limit):
+        async for record in handle.wal(from_seq, limit=limit, from_lvc=from_lvc):
             if client.out.as_json:
                 client.out.line(record, "")
             else:
