@@ -11,7 +11,7 @@ import lastgood
 from lastgood.requests import SnapshotKind
 from lastgood_server.tools.cli.argument_types import AGE, LABEL, SNAPSHOT, SPACE, SPACE_AT, Integer, compared_moments
 from lastgood_server.tools.cli.client import Client, client_options, limit_items
-from lastgood_server.tools.cli.output import Output, format_count, size_text
+from lastgood_server.tools.cli.output import Output, format_count, size_text, warn
 from lastgood_server.tools.cli.update import warn_of_open_updates
 
 
@@ -96,20 +96,29 @@ def list_(
     kind: SnapshotKind | None,
     limit: int | None,
 ) -> None:
-    """List the snapshots of a space, or of several spaces, newest first."""
-    if (space is None) == (prefix is None):
+    """List the snapshots of a space, or of several spaces, newest first.
+
+    Without SPACE or --prefix, --label and --kind search all spaces.
+    """
+    if space is not None and prefix is not None:
         raise click.UsageError("specify either a space name or --prefix")
+    if space is None and prefix is None and not label and kind is None:
+        raise click.UsageError("specify a space name, --prefix, --label or --kind")
+    fetch_limit = None if limit is None else limit + 1  # an extra snapshot shows that the list is truncated
     label = label and label.removeprefix("@")
 
     async def list_for_prefix(store: lastgood.Store) -> list[lastgood.Snapshot]:
-        return [row async for row in limit_items(store.snapshots(prefix or "", label=label, kind=kind), limit)]
+        return [row async for row in limit_items(store.snapshots(prefix or "", label=label, kind=kind), fetch_limit)]
 
     async def list_for_space(handle: lastgood.Space) -> list[lastgood.Snapshot]:
         matches = (row async for row in handle.snapshots() if label in (None, row.label) and kind in (None, row.kind))
-        return [row async for row in limit_items(matches, limit)]
+        return [row async for row in limit_items(matches, fetch_limit)]
 
     snapshots = client.run(list_for_prefix) if space is None else client.run_on_space(space, list_for_space)
-    client.out.document(snapshots, lambda: _print_table(client.out, snapshots, with_space=space is None))
+    shown_snapshots = snapshots[:limit]
+    client.out.document(shown_snapshots, lambda: _print_table(client.out, shown_snapshots, with_space=space is None))
+    if len(snapshots) > len(shown_snapshots):
+        warn(f"the list was truncated by --limit {limit}; there are more snapshots")
 
 
 @snapshot.command("show", epilog="\b\nExample:\n  lastgood snapshot show room-17 @v2.3.0")
