@@ -60,7 +60,7 @@ def start(client: Client, service: str, version: str, percent: float, url: str |
 
 @route.command("weight", epilog="\b\nExample:\n  lastgood route weight shop 50")
 @click.argument("service", type=SIMPLE_NAME)
-@click.argument("percent", type=PERCENT, metavar="NUMBER")
+@click.argument("percent", type=PERCENT)
 @client_options
 def weight(client: Client, service: str, percent: float) -> None:
     """Change the percentage of users on the new version."""
