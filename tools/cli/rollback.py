@@ -46,6 +46,7 @@ from lastgood_server.tools.cli.output import (
     print_notices,
     shell_quote,
     size_text,
+    warn,
 )
 from lastgood_server.tools.cli.rollback_progress import ProgressLines
 from lastgood_server.tools.cli.state import change_text, fetch_diff, print_diff, print_other_authors
@@ -63,6 +64,13 @@ def _single_value(context: click.Context, option: click.Parameter, values: tuple
     return values[0] if values else None
 
 
+def _last_prefix(context: click.Context, option: click.Parameter, prefixes: tuple[str, ...]) -> str | None:
+    """Only warns of a repeated --prefix, because earlier releases accepted it."""
+    if len(set(prefixes)) > 1:
+        warn(f"only the last --prefix ({prefixes[-1]!r}) is used; run one rollback for each")
+    return prefixes[-1] if prefixes else None
+
+
 _single_use_option = partial(click.option, multiple=True, callback=_single_value)
 
 
@@ -75,7 +83,9 @@ _single_use_option = partial(click.option, multiple=True, callback=_single_value
 )
 @click.argument("space", metavar="[SPACE]", type=SPACE_OR_MOMENT, required=False)
 @click.argument("target", metavar="[MOMENT]", type=MOMENT, required=False)
-@click.option("--prefix", default=None, help="Atomically roll back all spaces with this prefix.")
+@click.option(
+    "--prefix", multiple=True, callback=_last_prefix, help="Atomically roll back all spaces with this prefix."
+)
 @click.option("--lvc", type=NON_NEGATIVE, default=None, help="Roll back to this version (LVC).")
 @click.option("--update", default=None, metavar="LABEL|ID", help="Roll back to before this update, confirmed or not.")
 @click.option("--dry-run", is_flag=True, help="Only show what would change.")
@@ -175,6 +185,10 @@ def rollback(
         options = {"to": first_argument, "update": update, "keep_new": keep_new, "or_before": or_before}
         _roll_back_many(client, prefix, reason, dry_run=dry_run, **options)
     else:
+        if or_before:
+            warn("--or-before is ignored in the rollback of a single space")
+        if keep_new:
+            warn("--keep-new is ignored in the rollback of a single space")
         _roll_back_space(
             client,
             first_argument,
