@@ -15,10 +15,12 @@ import click
 
 import lastgood
 import lastgood.sqlite
+from lastgood.process.blocking import blocking
+from lastgood.space import SyncSpace
 from lastgood.store import SyncStore
 from lastgood_server.tools.cli.argument_types import SPACE_AT
 from lastgood_server.tools.cli.client import Client, Failure, client_options, to_failure
-from lastgood_server.tools.cli.output import Output, announce_if_slow, truncate_text
+from lastgood_server.tools.cli.output import Output, announce_if_slow, truncate_text, warn
 from lastgood_server.tools.cli.sqldiff import (
     BEFORE_SCHEMA,
     RowChange,
@@ -68,8 +70,9 @@ def sql(
     try:
         with SyncStore(client.connect()) as store:
             with announce_if_slow(client.waiting_message):
+                handle = blocking(_open_space, SyncSpace)(store, client, name)
                 db = lastgood.sqlite.connect(
-                    store, name, at=None if diff else moment, create=False, follow=is_interactive
+                    store, handle, at=None if diff else moment, create=False, follow=is_interactive
                 )
             try:
                 if moment is not None and diff:
@@ -85,6 +88,15 @@ def sql(
         raise _statement_failure(error, is_script=not queries, local=client.local) from None
     except (lastgood.LastgoodError, apsw.Error) as error:
         raise _to_failure(error, client.local) from None
+
+
+async def _open_space(store: lastgood.Store, client: Client, name: str) -> lastgood.Space:
+    """Opens the space through the cluster that --cluster selects."""
+    try:
+        store = await client.select_cluster(store)
+    except lastgood.NotFound as error:  # not fatal, because earlier releases accepted any value
+        warn(f"{error}; --cluster is ignored")
+    return await store.space(name)
 
 
 def _default_mode(out: Output, queries: tuple[str, ...], is_interactive: bool) -> str:
