@@ -1,38 +1,37 @@
 """Invariant checks, and the exceptions that stop a node or report corrupt files.
 
 `invariant` detects bugs in this program. The state cannot be trusted after one, so the node halts. Invalid input from
-the disk, the network or a user raises an ordinary error instead. Unlike `assert`, these checks also run under `python
--O`.
+the disk, the network or a user raises an ordinary error instead. Unlike `assert`, these checks are never
+disabled by `python -O`.
 """
 
 from __future__ import annotations
 
 
-def _format_facts(facts: dict[str, object]) -> str:
-    return ", ".join(f"{name}={value!r}" for name, value in facts.items())
+def _format_details(details: dict[str, object]) -> str:
+    return ", ".join(f"{name}={value!r}" for name, value in details.items())
 
 
 class InvariantViolation(Exception):
-    """An invariant of the program is broken. Only the node's main program catches this: it logs `facts` and halts the
-    node."""
+    """A rule of the program was violated. Only the node's main program catches this, to log `details` and halt."""
 
-    def __init__(self, text: str, **facts: object) -> None:
-        self.text = text
-        self.facts = facts
-        super().__init__(f"{text} ({_format_facts(facts)})" if facts else text)
+    def __init__(self, rule: str, **details: object) -> None:
+        self.rule = rule
+        self.details = details
+        super().__init__(f"{rule} ({_format_details(details)})" if details else rule)
 
 
 class FailStop(Exception):
     """The process must stop immediately, because it could otherwise acknowledge data that is not stored.
 
     Examples are a failed fsync and an attempt to truncate committed entries. The operation is never retried: the node
-    logs `facts` and exits. Durable data is safe, but it is unknown whether later writes reached the disk.
+    logs `details` and exits. Durable data is safe, but it is unknown whether later writes reached the disk.
     """
 
-    def __init__(self, reason: str, **facts: object) -> None:
+    def __init__(self, reason: str, **details: object) -> None:
         self.reason = reason
-        self.facts = facts
-        super().__init__(f"{reason} ({_format_facts(facts)})" if facts else reason)
+        self.details = details
+        super().__init__(f"{reason} ({_format_details(details)})" if details else reason)
 
 
 class Corrupt(Exception):
@@ -46,7 +45,7 @@ class Corrupt(Exception):
         super().__init__(f"{path} at offset {offset}: expected {expected}, found {found}")
 
 
-def invariant(condition: object, text: str, **facts: object) -> None:
-    """Raises InvariantViolation unless `condition` is true. `facts` are diagnostic values for the log."""
+def invariant(condition: object, rule: str, **details: object) -> None:
+    """Raises InvariantViolation unless `condition`, which `rule` describes, is true. `details` are for the log."""
     if not condition:
-        raise InvariantViolation(text, **facts)
+        raise InvariantViolation(rule, **details)

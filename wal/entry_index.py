@@ -1,7 +1,8 @@
 """The journal's in-memory index, which needs only a few bytes per entry.
 
-`Segment` locates entries in their files, `RunLengthMap` stores their terms and record numbers, and `RecentEntries`
-caches the newest ones. An entry is not evicted before it is durable, because its file may not contain it yet.
+`Segment` locates entries in their files, `RunLengthMap` stores their terms and LSNs (see journal.py), and
+`RecentEntries` caches the newest ones. An entry is not evicted before it is durable, because its file may not contain
+it yet.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from typing import Final, TypeAlias
 from lastgood_server.wal.checks import invariant
 from lastgood_server.wal.disk import File
 
-Entry: TypeAlias = tuple[bytes, int, int]  # command, index, term: the shape that PySyncObj uses
+Entry: TypeAlias = tuple[bytes, int, int]  # command, index, term: the format of the Raft library, PySyncObj
 
 ENTRY_OVERHEAD_BYTES: Final = 128  # the memory that a cached entry needs in addition to its command
 
@@ -63,7 +64,11 @@ class RunLengthMap:
 
     def set_from(self, index: int, value: int) -> None:
         """Starts a new run at `index`, which must be after the start of the last run."""
-        invariant(not self.start_indexes or index > self.start_indexes[-1], "runs ascend", index=index)
+        invariant(
+            not self.start_indexes or index > self.start_indexes[-1],
+            "a run must start after the previous run",
+            index=index,
+        )
         self.start_indexes.append(index)
         self.values.append(value)
 

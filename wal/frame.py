@@ -1,6 +1,6 @@
 """The binary format of the records and segment headers of the journal and the undo log (see docs/internals/format.md).
 
-A frame consists of a 32-byte header and a payload. The header's checksum is seeded with the salt of its segment, so
+A frame consists of a 32-byte header and a payload. The header's checksum is seeded with its segment's random *salt*, so
 neither stale frames in a recycled file nor client data that resembles a frame are mistaken for frames of this segment.
 
 In the journal, the `synced` field is the highest sequence number that was known to be durable when the frame was
@@ -21,20 +21,20 @@ from lastgood_server.wal.disk import Buffer
 
 FRAME_VERSION: Final = 1
 MAGIC: Final = b"LF"
-HEAD: Final = Struct(">2sBBIQQI")  # magic version kind payload_bytes seq synced payload_crc
-HEAD_CRC: Final = Struct(">I")
+HEADER: Final = Struct(">2sBBIQQI")  # magic version kind payload_bytes seq synced payload_crc
+HEADER_CRC: Final = Struct(">I")
 TERM_COUNT: Final = Struct(">H")  # the number of TERM_START rows that follow
 TERM_START: Final = Struct(">QQ")  # the index of a term's first entry, and the term
-HEAD_BYTES: Final = HEAD.size + HEAD_CRC.size
-_HEAD_CHECK_FIELDS: Final = Struct(">4xI8xQII")  # extracts payload_bytes, synced, payload_crc and head_crc
+HEAD_BYTES: Final = HEADER.size + HEADER_CRC.size
+_HEADER_CHECK_FIELDS: Final = Struct(">4xI8xQII")  # extracts payload_bytes, synced, payload_crc and header_crc
 invariant(HEAD_BYTES == 32, "docs/internals/format.md, table frame", size=HEAD_BYTES)
 
 PAYLOAD_BYTES_MAX: Final = 1 << 30
 
 # The layouts of the journal's payloads (see `RecordKind`).
-INDEX_TERM: Final = Struct(">QQ")  # starts an ENTRY; also holds the two numbers of a COMPACT
-INDEX: Final = Struct(">Q")  # TRUNCATE and MARK; also the term of a VOTE
-COUNT: Final = Struct(">I")  # RESET
+INDEX_TERM: Final = Struct(">QQ")  # the index and term of an ENTRY, or the base and segment id of a COMPACT
+INDEX: Final = Struct(">Q")  # the index of a TRUNCATE or MARK, or the term of a VOTE
+COUNT: Final = Struct(">I")  # the entry count of a RESET
 
 SEGMENT_MAGIC: Final = b"LGSG"
 SEGMENT_VERSION: Final = 2
@@ -57,7 +57,7 @@ class RecordKind(IntEnum):
     TRUNCATE = 3  # index u64: deletes the entries from this index on
     COMPACT = 4  # base u64, segment id u64: a checkpoint covers entries below base, and earlier segments are deleted
     RESET = 5  # count u32: the next `count` entries replace the log; ignored unless all of them were written
-    MARK = 6  # index u64: entries up to it are committed
+    MARK = 6  # index u64: records the commit index
     UNDO = 7  # a record of the undo log
 
 
@@ -68,22 +68,22 @@ class Purpose(IntEnum):
     UNDO = 2
 
 
-class LogFrameHead(NamedTuple):
+class FrameHeader(NamedTuple):
     """A frame's header. The sequence number `seq` starts at 1 and continues across segments."""
 
     kind: int
     payload_bytes: int
     seq: int
-    synced: int
+    synced: int  # in the journal, the highest durable sequence number; in the undo log, an `UndoPayloadKind`
     payload_crc: int
 
 
 class SegmentHead(NamedTuple):
     """A segment's header, with the state of the log at its start. The Raft fields are 0 in undo segments.
 
-    `nbytes` is the length of the file at creation; a journal file never shrinks. `owner` is the incarnation of the data
-    directory (zeros if unknown), which lets a node reject another node's files. `terms` lists the newest terms as
-    (first index, term), even if those entries have been compacted.
+    `nbytes` is the length of the file at creation; a journal file never shrinks. `owner` is the *incarnation* (random
+    ID) of the data directory, or zeros if unknown, which lets a node reject another node's files. `terms` lists the
+    newest terms as (first index, term), even if those entries have been compacted.
     """
 
     purpose: int
@@ -93,7 +93,7 @@ class SegmentHead(NamedTuple):
     first_seq: int
     oldest_segment: int
     term: int
-    base: int
+    base: int  # a checkpoint covers the entries below this index
     last_index: int
     last_term: int
     vote: str | None
@@ -104,41 +104,41 @@ class SegmentHead(NamedTuple):
 
 def pack_head(kind: int, payload_bytes: int, seq: int, synced: int, payload_crc: int, salt: int) -> bytes:
     """Encodes the 32-byte header of a frame."""
-    head = HEAD.pack(MAGIC, FRAME_VERSION, kind, payload_bytes, seq, synced, payload_crc)
-    return head + HEAD_CRC.pack(crc32(head, salt))
+    header = HEADER.pack(MAGIC, FRAME_VERSION, kind, payload_bytes, seq, synced, payload_crc)
+    return header + HEADER_CRC.pack(crc32(header, salt))
 
 
-def unpack_head(buffer: Buffer, offset: int, salt: int) -> LogFrameHead | None:
+def unpack_head(buffer: Buffer, offset: int, salt: int) -> FrameHeader | None:
     """Decodes the frame header at `offset`. Returns None if it is incomplete, corrupt or from another segment."""
     if offset + HEAD_BYTES > len(buffer):
         return None
-    magic, version, kind, payload_bytes, seq, synced, payload_crc = HEAD.unpack_from(buffer, offset)
+    magic, version, kind, payload_bytes, seq, synced, payload_crc = HEADER.unpack_from(buffer, offset)
     if magic != MAGIC or version != FRAME_VERSION or payload_bytes > PAYLOAD_BYTES_MAX:
         return None
-    (stored_crc,) = HEAD_CRC.unpack_from(buffer, offset + HEAD.size)
-    if stored_crc != crc32(memoryview(buffer)[offset : offset + HEAD.size], salt):
+    (stored_crc,) = HEADER_CRC.unpack_from(buffer, offset + HEADER.size)
+    if stored_crc != crc32(memoryview(buffer)[offset : offset + HEADER.size], salt):
         return None
-    return LogFrameHead(kind, payload_bytes, seq, synced, payload_crc)
+    return FrameHeader(kind, payload_bytes, seq, synced, payload_crc)
 
 
 def read_payload(
     buffer: Buffer, path: str, file_offset: int, salt: int, buffer_offset: int = 0
-) -> tuple[LogFrameHead, memoryview]:
+) -> tuple[FrameHeader, memoryview]:
     """Returns the header and verified payload of the frame at `buffer_offset`.
 
     Raises Corrupt if the frame is not intact. `path` and `file_offset` locate the frame in that error.
     """
-    head = unpack_head(buffer, buffer_offset, salt)
-    if head is None:
+    header = unpack_head(buffer, buffer_offset, salt)
+    if header is None:
         raise Corrupt(path, file_offset, "a frame", bytes(buffer[buffer_offset : buffer_offset + HEAD_BYTES]).hex())
     start = buffer_offset + HEAD_BYTES
-    payload = memoryview(buffer)[start : start + head.payload_bytes]
+    payload = memoryview(buffer)[start : start + header.payload_bytes]
     actual_crc = crc32(payload)
-    if len(payload) != head.payload_bytes or actual_crc != head.payload_crc:
+    if len(payload) != header.payload_bytes or actual_crc != header.payload_crc:
         raise Corrupt(
-            path, file_offset, f"payload crc {head.payload_crc:08x}", f"{actual_crc:08x} of {len(payload)} bytes"
+            path, file_offset, f"payload crc {header.payload_crc:08x}", f"{actual_crc:08x} of {len(payload)} bytes"
         )
-    return head, payload
+    return header, payload
 
 
 def read_intact_frames(buffer: memoryview, salt: int) -> tuple[list[tuple[int, memoryview]], int]:
@@ -148,12 +148,12 @@ def read_intact_frames(buffer: memoryview, salt: int) -> tuple[list[tuple[int, m
     """
     frames = []
     offset = 0
-    last_head_offset = len(buffer) - HEAD_BYTES
-    while offset <= last_head_offset:
-        payload_bytes, synced, payload_crc, head_crc = _HEAD_CHECK_FIELDS.unpack_from(buffer, offset)
+    last_header_offset = len(buffer) - HEAD_BYTES
+    while offset <= last_header_offset:
+        payload_bytes, synced, payload_crc, header_crc = _HEADER_CHECK_FIELDS.unpack_from(buffer, offset)
         payload_start = offset + HEAD_BYTES
         payload = buffer[payload_start : payload_start + payload_bytes]
-        if head_crc != crc32(buffer[offset : offset + HEAD.size], salt):
+        if header_crc != crc32(buffer[offset : offset + HEADER.size], salt):
             break
         if len(payload) != payload_bytes or payload_crc != crc32(payload):
             break
@@ -162,15 +162,19 @@ def read_intact_frames(buffer: memoryview, salt: int) -> tuple[list[tuple[int, m
     return frames, offset
 
 
-def pack_segment_head(head: SegmentHead) -> bytes:
+def pack_segment_head(header: SegmentHead) -> bytes:
     """Encodes the first 4096 bytes of a segment: fixed fields, the vote, the terms, zero padding and a CRC-32."""
-    vote = (head.vote or "").encode()
-    leading_fields = head[:10]  # from `purpose` to `last_term`
-    fields = SEGMENT.pack(SEGMENT_MAGIC, SEGMENT_VERSION, *leading_fields, head.nbytes, head.owner, len(vote)) + vote
-    fields += TERM_COUNT.pack(len(head.terms)) + b"".join(TERM_START.pack(*row) for row in head.terms)
-    invariant(len(fields) <= SEGMENT_HEADER_BYTES - 4, "vote and terms fit into the segment header", vote=head.vote)
+    vote = (header.vote or "").encode()
+    leading_fields = header[:10]  # from `purpose` to `last_term`
+    fields = (
+        SEGMENT.pack(SEGMENT_MAGIC, SEGMENT_VERSION, *leading_fields, header.nbytes, header.owner, len(vote)) + vote
+    )
+    fields += TERM_COUNT.pack(len(header.terms)) + b"".join(TERM_START.pack(*row) for row in header.terms)
+    invariant(
+        len(fields) <= SEGMENT_HEADER_BYTES - 4, "the vote and terms must fit into the segment header", vote=header.vote
+    )
     body = fields.ljust(SEGMENT_HEADER_BYTES - 4, b"\0")
-    return body + HEAD_CRC.pack(crc32(body))
+    return body + HEADER_CRC.pack(crc32(body))
 
 
 def unpack_segment_head(buffer: Buffer, path: str, purpose: Purpose) -> SegmentHead:
@@ -184,7 +188,7 @@ def unpack_segment_head(buffer: Buffer, path: str, purpose: Purpose) -> SegmentH
     magic, version, *fields, nbytes, owner, vote_bytes = SEGMENT.unpack_from(view)
     if magic != SEGMENT_MAGIC or version != SEGMENT_VERSION:
         raise Corrupt(path, 0, f"{SEGMENT_MAGIC!r} version {SEGMENT_VERSION}", f"{magic!r} version {version}")
-    (stored_crc,) = HEAD_CRC.unpack_from(view, SEGMENT_HEADER_BYTES - 4)
+    (stored_crc,) = HEADER_CRC.unpack_from(view, SEGMENT_HEADER_BYTES - 4)
     actual_crc = crc32(view[: SEGMENT_HEADER_BYTES - 4])
     if stored_crc != actual_crc:
         raise Corrupt(path, 0, f"header crc {stored_crc:08x}", f"{actual_crc:08x}")

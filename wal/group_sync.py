@@ -1,6 +1,6 @@
 """Group commit for the journal: writes a batch of records (a `SyncMark`), with one fdatasync per segment.
 
-Marks must be synced in the order of their numbers. After an I/O error, every later mark fails too, because a second
+Batches must be synced in the order of their numbers. After an I/O error, every later batch fails too, because a second
 fdatasync would report success for bytes that the kernel has discarded.
 """
 
@@ -24,7 +24,7 @@ class SegmentWrite(msgspec.Struct):
     segment: Segment
     offset: int
     buffers: list[Buffer]
-    new_segment_head: SegmentHead | None = None  # set if the segment's file must be created first
+    new_segment_header: SegmentHead | None = None  # set if the segment's file must be created first
 
 
 class SyncMark(msgspec.Struct):
@@ -47,65 +47,65 @@ class GroupSync:
 
     def __init__(self, directory: SegmentDirectory) -> None:
         self.directory = directory
-        self.marks_synced = 0
+        self.batches_synced = 0
         self.failure: str | None = None
 
-    def sync(self, mark: SyncMark) -> None:
-        """Writes and syncs `mark`, and then removes its dropped segments. Raises FailStop if the disk fails."""
-        self._require_next_mark(mark)
+    def sync(self, batch: SyncMark) -> None:
+        """Writes and syncs `batch`, and then removes its dropped segments. Raises FailStop if the disk fails."""
+        self._require_next_batch(batch)
         try:
-            self._write_and_sync(mark.writes)
-            for segment in mark.dropped:
+            self._write_and_sync(batch.writes)
+            for segment in batch.dropped:
                 self.directory.drop(segment.segment_id)
             self.directory.prepare_spare()
         except OSError as error:
-            raise self._record_failure(mark, error) from error
-        self.marks_synced = mark.number
+            raise self._record_failure(batch, error) from error
+        self.batches_synced = batch.number
 
-    def write(self, mark: SyncMark) -> File | None:
-        """Writes a small mark that needs just one fdatasync, and returns the file to sync before `finish_write`.
+    def write(self, batch: SyncMark) -> File | None:
+        """Writes a small batch that needs just one fdatasync, and returns the file to sync before `finish_write`.
 
         Returns None if `sync` must do the work, which is always so for simulated files. Raises FailStop if the disk
         fails.
         """
-        write = mark.writes[0]
+        write = batch.writes[0]
         file = write.segment.file
-        is_small_append = len(mark.writes) == 1 and not mark.dropped and mark.nbytes <= INLINE_WRITE_BYTES_MAX
+        is_small_append = len(batch.writes) == 1 and not batch.dropped and batch.nbytes <= INLINE_WRITE_BYTES_MAX
         if not is_small_append or file is None or file.fileno() < 0 or not self.directory.is_spare_prepared:
             return None
-        self._require_next_mark(mark)
+        self._require_next_batch(batch)
         try:
             file.pwrite(b"".join(write.buffers), write.offset)
         except OSError as error:
-            raise self._record_failure(mark, error) from error
+            raise self._record_failure(batch, error) from error
         return file
 
-    def finish_write(self, mark: SyncMark, fdatasync: Callable[[], None]) -> None:
-        """Completes a `write`. `fdatasync` must report the outcome of the sync. Raises FailStop if it failed."""
+    def finish_write(self, batch: SyncMark, fdatasync: Callable[[], None]) -> None:
+        """Completes a `write`. `fdatasync` runs or awaits the file's sync; its OSError is converted to FailStop."""
         try:
             fdatasync()
         except OSError as error:
-            raise self._record_failure(mark, error) from error
-        self.marks_synced = mark.number
+            raise self._record_failure(batch, error) from error
+        self.batches_synced = batch.number
 
-    def _require_next_mark(self, mark: SyncMark) -> None:
+    def _require_next_batch(self, batch: SyncMark) -> None:
         if self.failure is not None:
-            raise FailStop("the journal has failed before", first=self.failure)
-        if mark.number != self.marks_synced + 1:
-            raise InvariantViolation("marks are synced in order", number=mark.number)
+            raise FailStop("the journal has already failed", first_error=self.failure)
+        if batch.number != self.batches_synced + 1:
+            raise InvariantViolation("batches must be synced in order", number=batch.number)
 
-    def _record_failure(self, mark: SyncMark, error: OSError) -> FailStop:
+    def _record_failure(self, batch: SyncMark, error: OSError) -> FailStop:
         self.failure = str(error)
-        return FailStop("the journal cannot be made durable", error=str(error), lsn=mark.lsn)
+        return FailStop("the journal cannot be made durable", error=str(error), lsn=batch.lsn)
 
     def _write_and_sync(self, writes: list[SegmentWrite]) -> None:
         dirty_file: File | None = None
         for write in writes:
             segment = write.segment
-            if write.new_segment_head is not None:
+            if write.new_segment_header is not None:
                 if dirty_file is not None:
                     dirty_file.fdatasync()  # a segment must be durable before the next one exists
-                segment.file = self.directory.create(write.new_segment_head, segment.capacity)
+                segment.file = self.directory.create(write.new_segment_header, segment.capacity)
             if write.buffers and segment.file is not None:
                 dirty_file = segment.file
                 dirty_file.pwritev(write.buffers, write.offset)

@@ -3,10 +3,10 @@
 The event loop owns all state in memory. A record passes through three states:
 
 1. Pending: `append` or another method has added it to a buffer.
-2. Flushed: `flush` has moved the buffer into a `SyncMark`, which a worker thread passes to `sync`.
+2. Flushed: `flush` has moved the buffer into a batch (`SyncMark`) for a worker thread's `sync`. Nothing is written yet.
 3. Durable: the sync has completed, and the event loop has called `mark_durable`.
 
-Marks are synced in the order of their creation. A failed sync stops the process, because a second fdatasync would
+Batches are synced in the order of their creation. A failed sync stops the process, because a second fdatasync would
 report success for bytes that the kernel has discarded. Truncations, compactions and resets are records too, so the log
 can be recovered after a crash at any point.
 
@@ -71,6 +71,7 @@ class JournalConfig:
 
     @property
     def segment_size(self) -> int:
+        """The effective size of a segment in bytes: `segment_bytes`, or its default."""
         if self.segment_bytes is not None:
             return self.segment_bytes
         return min(SEGMENT_BYTES_DEFAULT, max(SEGMENT_BYTES_MIN, self.bytes_max // 4))
@@ -82,11 +83,13 @@ class RaftJournal:
     def __init__(self, directory: SegmentDirectory, config: JournalConfig) -> None:
         """Creates an empty journal. Use `open` instead."""
         self.config = config
-        self._kept_from: int | None = None  # set by `keep_from`
+        self._retained_from_index: int | None = None  # set by `keep_from`
         self.first_index = 1
         self.last_index = 0
         self.last_term = 0
-        self.base = 0  # a durable checkpoint covers the entries below this index, so they may be dropped
+        self.base = (
+            0  # a durable checkpoint covers this entry, so it must not be truncated; earlier ones may be dropped
+        )
         self.term = 0
         self.vote: str | None = None
         self.committed = 0  # the commit index
@@ -106,7 +109,7 @@ class RaftJournal:
         self._pending_bytes = 0
         self._dropped_segments: list[Segment] = []  # the next sync removes their files
         self._uncreated_segment_count = 0  # segments whose files a sync has yet to create
-        self._last_mark_number = 0
+        self._last_batch_number = 0
         self._group_sync = GroupSync(directory)
         self._last_read_entry: Entry | None = None  # caches the last entry that `entry` read from disk
 
@@ -114,7 +117,7 @@ class RaftJournal:
     def open(cls, disk: Disk, directory: str, config: JournalConfig, owner: bytes = NO_OWNER) -> RaftJournal:
         """Opens or creates the journal, discards a torn tail, and makes all other records durable.
 
-        `owner` is the incarnation of the data directory. Raises Corrupt if a segment belongs to another incarnation or
+        `owner` is the data directory's random ID. Raises Corrupt if a segment belongs to another data directory or
         a durable record is invalid.
         """
         segment_directory = SegmentDirectory(disk, directory, Purpose.JOURNAL, config.segment_size, owner)
@@ -142,7 +145,7 @@ class RaftJournal:
     def appendable_bytes(self) -> int:
         """The number of bytes that can be appended without allocating disk space, including the spare segment."""
         active = self.segments[-1]
-        has_unclaimed_spare = self._directory.spare_ready and not self._uncreated_segment_count
+        has_unclaimed_spare = self._directory.is_spare_allocated and not self._uncreated_segment_count
         spare_bytes = self._directory.segment_bytes if has_unclaimed_spare else 0
         return active.capacity - active.end + max(0, spare_bytes - SEGMENT_HEADER_BYTES)
 
@@ -189,7 +192,7 @@ class RaftJournal:
 
     @property
     def knows_last_dropped_term(self) -> bool:
-        """Whether the term of the entry before `first_index` is known, so the log can continue a state ending there."""
+        """Whether the term of the entry before `first_index` is known. Replication from `first_index` requires it."""
         start_indexes = self.terms.start_indexes
         return bool(start_indexes) and start_indexes[0] < self.first_index
 
@@ -218,7 +221,7 @@ class RaftJournal:
 
     def _read_entries(self, segment: Segment, start: int, stop: int, bytes_max: int = READ_BYTES_MAX) -> list[Entry]:
         """Reads at least one entry from a segment, with a single pread of at most about `bytes_max`."""
-        invariant(segment.file is not None, "an entry that is not written is in memory", index=start)
+        invariant(segment.file is not None, "an unwritten entry must stay in the cache", index=start)
         first_row = start - segment.first_index
         start_offset = end_offset = segment.offsets[first_row]
         stop_row = first_row
@@ -235,7 +238,7 @@ class RaftJournal:
             offset = segment.offsets[row]
             _, payload = read_payload(raw, segment.path, offset, segment.salt, offset - start_offset)
             index, term = INDEX_TERM.unpack_from(payload)
-            invariant(index == segment.first_index + row, "an entry lies where it was put", index=index)
+            invariant(index == segment.first_index + row, "an entry must be at its recorded offset", index=index)
             entries.append((bytes(payload[INDEX_TERM.size :]), index, term))
         return entries
 
@@ -248,7 +251,7 @@ class RaftJournal:
             self.first_index = index
         elif index != last_index + 1 or term < self.last_term:
             details = {"index": index, "last": last_index, "term": term, "last_term": self.last_term}
-            raise InvariantViolation("the log has no gap, and terms do not go back", **details)
+            raise InvariantViolation("indexes must be consecutive, and terms must not decrease", **details)
         nbytes = ENTRY_FRAME_BYTES + len(command)
         active = self.segments[-1]
         if active.end + nbytes > active.capacity:
@@ -256,9 +259,9 @@ class RaftJournal:
         prefix = INDEX_TERM.pack(index, term)
         self.seq += 1
         crc = crc32(command, crc32(prefix))
-        head = pack_head(RecordKind.ENTRY, nbytes - HEAD_BYTES, self.seq, self.durable_seq, crc, active.salt)
+        header = pack_head(RecordKind.ENTRY, nbytes - HEAD_BYTES, self.seq, self.durable_seq, crc, active.salt)
         buffers = self._pending_buffers
-        buffers.append(head + prefix)
+        buffers.append(header + prefix)
         buffers.append(command)
         active.add(index, active.end, nbytes)
         active.end += nbytes
@@ -274,12 +277,16 @@ class RaftJournal:
         self.recent.add((command, index, term))
 
     def set_term(self, term: int, vote: str | None) -> None:
-        """Records the term and vote. Raises FailStop if the term would decrease or a vote would change within
-        a term.
-        """
+        """Records the term and vote. Raises FailStop if the term would decrease or its vote would change."""
         changes_vote = term == self.term and self.vote is not None and vote != self.vote
         if term < self.term or changes_vote:
-            raise FailStop("term or vote would go back", term=term, vote=vote, had_term=self.term, had_vote=self.vote)
+            raise FailStop(
+                "the term would decrease or its vote would change",
+                term=term,
+                vote=vote,
+                old_term=self.term,
+                old_vote=self.vote,
+            )
         self._append_record(RecordKind.VOTE, INDEX.pack(term) + (vote or "").encode())
         self.term = term
         self.vote = vote
@@ -311,7 +318,9 @@ class RaftJournal:
             raise FailStop(
                 "committed entries would be truncated", index=index, committed=self.committed, base=self.base
             )
-        invariant(index >= self.first_index, "what is dropped is committed", index=index, first=self.first_index)
+        invariant(
+            index >= self.first_index, "a truncation must start within the log", index=index, first=self.first_index
+        )
         self._append_record(RecordKind.TRUNCATE, INDEX.pack(index))
         self.forget_from(index)
 
@@ -332,15 +341,17 @@ class RaftJournal:
         `bytes_max`."""
         if index <= self.base:
             return
-        invariant(index <= self.last_index, "the checkpoint lies in the log", index=index, last=self.last_index)
+        invariant(
+            index <= self.last_index, "a checkpoint must not be ahead of the log", index=index, last=self.last_index
+        )
         self._ensure_capacity(HEAD_BYTES + INDEX_TERM.size)
         self.base = index
         self._record_compaction(self._droppable_segments(0))
 
     def keep_from(self, index: int | None) -> None:
         """Retains the entries from `index` on, even beyond `bytes_max`, until the next call. None cancels this."""
-        previous_index = self._kept_from
-        self._kept_from = index
+        previous_index = self._retained_from_index
+        self._retained_from_index = index
         if previous_index not in (None, index) and self._droppable_segments(0):
             self._ensure_capacity(HEAD_BYTES + INDEX_TERM.size)
             self._record_compaction(self._droppable_segments(0))
@@ -412,7 +423,7 @@ class RaftJournal:
 
     # ------------------------------------------------------------------ segments
 
-    def _build_segment_head(self, segment_id: int, oldest_segment_id: int) -> SegmentHead:
+    def _build_segment_header(self, segment_id: int, oldest_segment_id: int) -> SegmentHead:
         salt = int.from_bytes(self._directory.disk.entropy(4), "big")
         return SegmentHead(
             purpose=Purpose.JOURNAL,
@@ -430,9 +441,9 @@ class RaftJournal:
         )
 
     def _create_first_segment(self) -> None:
-        head = self._build_segment_head(1, 1)
-        file = self._directory.create(head, self._directory.segment_bytes)
-        segment = Segment(1, head.salt, file.path, file.size(), SEGMENT_HEADER_BYTES)
+        header = self._build_segment_header(1, 1)
+        file = self._directory.create(header, self._directory.segment_bytes)
+        segment = Segment(1, header.salt, file.path, file.size(), SEGMENT_HEADER_BYTES)
         segment.file = file
         self.segments.append(segment)
 
@@ -446,14 +457,14 @@ class RaftJournal:
         dropped_segments = self._droppable_segments(capacity)
         segment_id = self.segments[-1].segment_id + 1
         retained_segments = self.segments[len(dropped_segments) :]
-        head = self._build_segment_head(
+        header = self._build_segment_header(
             segment_id, retained_segments[0].segment_id if retained_segments else segment_id
         )
-        segment = Segment(segment_id, head.salt, self._directory.path(segment_id), capacity, SEGMENT_HEADER_BYTES)
+        segment = Segment(segment_id, header.salt, self._directory.path(segment_id), capacity, SEGMENT_HEADER_BYTES)
         self._forget_segments(dropped_segments)
         self.segments.append(segment)
         self._uncreated_segment_count += 1
-        self._start_write(segment, head)
+        self._start_write(segment, header)
         return segment
 
     def _droppable_segments(self, new_bytes: int) -> list[Segment]:
@@ -464,7 +475,9 @@ class RaftJournal:
         """
         allocated_bytes = self.bytes_allocated + new_bytes
         segments: list[Segment] = []
-        first_needed_index = self.base if self._kept_from is None else min(self.base, self._kept_from)
+        first_needed_index = (
+            self.base if self._retained_from_index is None else min(self.base, self._retained_from_index)
+        )
         for segment in self.segments[:-1]:
             is_expendable = segment.stop_index <= first_needed_index and allocated_bytes > self.config.bytes_max
             if segment.offsets and not is_expendable:
@@ -488,19 +501,19 @@ class RaftJournal:
 
     # ------------------------------------------------------------------ making durable
 
-    def _start_write(self, segment: Segment, new_segment_head: SegmentHead | None) -> None:
+    def _start_write(self, segment: Segment, new_segment_header: SegmentHead | None) -> None:
         self._pending_buffers = []
-        self._pending_writes.append(SegmentWrite(segment, segment.end, self._pending_buffers, new_segment_head))
+        self._pending_writes.append(SegmentWrite(segment, segment.end, self._pending_buffers, new_segment_header))
 
     def flush(self) -> SyncMark | None:
-        """Hands over the pending records for `sync`, without copying them. Returns None if there are none."""
+        """Returns the pending records as a batch for `sync`, or None if there are none. It does no I/O or copying."""
         if not self._pending_bytes:
             return None
         if self.committed > self._committed_recorded:
             self.record_commit()
-        self._last_mark_number += 1
-        mark = SyncMark(
-            self._last_mark_number,
+        self._last_batch_number += 1
+        batch = SyncMark(
+            self._last_batch_number,
             self.lsn,
             self.seq,
             self._pending_bytes,
@@ -511,34 +524,34 @@ class RaftJournal:
         self._dropped_segments = []
         self._pending_writes = []
         self._start_write(self.segments[-1], None)
-        return mark
+        return batch
 
     def on_disk_full(self, free_disk: Callable[[int], bool]) -> None:
         """Sets the callback that frees space for a segment when the disk is full. It runs on the sync thread."""
         self._directory.free_disk = free_disk
 
-    def sync(self, mark: SyncMark) -> None:
-        """Writes and syncs `mark` on a worker thread, one mark at a time. Raises FailStop if the disk fails."""
-        self._group_sync.sync(mark)
+    def sync(self, batch: SyncMark) -> None:
+        """Writes and syncs `batch` on a worker thread, one batch at a time. Raises FailStop if the disk fails."""
+        self._group_sync.sync(batch)
 
-    def write(self, mark: SyncMark) -> File | None:
-        """Tries to write `mark` on the event loop, and returns the file that the caller must then fdatasync.
+    def write(self, batch: SyncMark) -> File | None:
+        """Tries to write `batch` on the event loop, and returns the file that the caller must then fdatasync.
 
-        Returns None, without writing, if the mark requires `sync` instead. Raises FailStop if the disk fails.
+        Returns None, without writing, if the batch requires `sync` instead. Raises FailStop if the disk fails.
         """
-        return self._group_sync.write(mark)
+        return self._group_sync.write(batch)
 
-    def finish_write(self, mark: SyncMark, fdatasync: Callable[[], None]) -> None:
-        """Completes a `write`. `fdatasync` must report the outcome of the sync. Raises FailStop if it failed."""
-        self._group_sync.finish_write(mark, fdatasync)
+    def finish_write(self, batch: SyncMark, fdatasync: Callable[[], None]) -> None:
+        """Completes a `write`. `fdatasync` runs or awaits the file's sync; its OSError is converted to FailStop."""
+        self._group_sync.finish_write(batch, fdatasync)
 
-    def mark_durable(self, mark: SyncMark) -> None:
-        """Marks the records up to `mark` as durable. Call this on the event loop after `sync` or `finish_write`."""
-        if mark.number > self._group_sync.marks_synced:
-            raise InvariantViolation("only what was synced is durable", number=mark.number)
-        self.durable_lsn = mark.lsn
-        self.durable_seq = mark.seq
-        self._uncreated_segment_count -= len(mark.writes) - 1  # every write but the first has created a segment
+    def mark_durable(self, batch: SyncMark) -> None:
+        """Marks the records of `batch` as durable. Call this on the event loop after `sync` or `finish_write`."""
+        if batch.number > self._group_sync.batches_synced:
+            raise InvariantViolation("a batch must be synced before it is marked durable", number=batch.number)
+        self.durable_lsn = batch.lsn
+        self.durable_seq = batch.seq
+        self._uncreated_segment_count -= len(batch.writes) - 1  # every write but the first has created a segment
         recent = self.recent
         if recent.nbytes > recent.bytes_max:
             first_unsynced_index = self.last_index + 1
@@ -548,10 +561,10 @@ class RaftJournal:
 
     def sync_now(self) -> None:
         """Calls `flush`, `sync` and `mark_durable`, for callers that may block."""
-        mark = self.flush()
-        if mark is not None:
-            self.sync(mark)
-            self.mark_durable(mark)
+        batch = self.flush()
+        if batch is not None:
+            self.sync(batch)
+            self.mark_durable(batch)
 
     def close(self) -> None:
         """Syncs all records and closes the files.

@@ -33,7 +33,7 @@ class RecoveryReport:
 
 
 class _RecordReplayer:
-    """Applies records to the journal's memory. Applies a reset only once all its entries have been read."""
+    """Applies records to the journal's memory. A `RaftJournal.reset` is applied only once all its entries are read."""
 
     def __init__(self, journal: RaftJournal) -> None:
         self.journal = journal
@@ -48,50 +48,52 @@ class _RecordReplayer:
     def unfinished_reset(self) -> ScannedFrame | None:
         return self._reset_frame
 
-    def start_segment(self, path: str, head: SegmentHead, *, is_first: bool) -> None:
+    def start_segment(self, path: str, header: SegmentHead, *, is_first: bool) -> None:
         """Initializes the journal from the first segment's header, or checks a later header against the replayed state.
 
         Raises Corrupt on a mismatch, which means that the segment is an older copy or belongs to another node.
         """
         journal = self.journal
-        self.oldest_segment = max(self.oldest_segment, head.oldest_segment)
+        self.oldest_segment = max(self.oldest_segment, header.oldest_segment)
         if is_first:
-            self._restore_from_head(head)
+            self._restore_from_header(header)
             return
         replayed_state = (journal.term, journal.vote, journal.base, journal.last_index)
-        header_state = (head.term, head.vote, head.base, head.last_index)
+        header_state = (header.term, header.vote, header.base, header.last_index)
         if replayed_state != header_state:
             expected = "a header of term {}, vote {}, base {}, last index {}".format(*replayed_state)
             raise Corrupt(path, 0, expected, "term {}, vote {}, base {}, last index {}".format(*header_state))
 
-    def _restore_from_head(self, head: SegmentHead) -> None:
+    def _restore_from_header(self, header: SegmentHead) -> None:
         journal = self.journal
-        journal.term = head.term
-        journal.vote = head.vote
-        journal.base = head.base
-        journal.last_index = head.last_index
-        journal.last_term = head.last_term
-        journal.first_index = head.last_index + 1
-        if head.terms:
-            for index, term in head.terms:
+        journal.term = header.term
+        journal.vote = header.vote
+        journal.base = header.base
+        journal.last_index = header.last_index
+        journal.last_term = header.last_term
+        journal.first_index = header.last_index + 1
+        if header.terms:
+            for index, term in header.terms:
                 journal.terms.set_from(index, term)
-        elif head.last_index:  # releases before 0.4 stored only the last term
-            journal.terms.set_from(head.last_index, head.last_term)
-        journal.seq = head.first_seq - 1
+        elif header.last_index:  # releases before 0.4 stored only the last term
+            journal.terms.set_from(header.last_index, header.last_term)
+        journal.seq = header.first_seq - 1
 
     def apply(self, segment: Segment, frame: ScannedFrame) -> None:
         self.records += 1
-        self.nbytes += HEAD_BYTES + frame.head.payload_bytes
+        self.nbytes += HEAD_BYTES + frame.header.payload_bytes
         try:
             self._apply(segment, frame)
         except (struct.error, ValueError) as error:
-            expected = f"a record of kind {frame.head.kind}"
-            raise Corrupt(segment.path, frame.offset, expected, f"{frame.head.payload_bytes} bytes: {error}") from error
+            expected = f"a record of kind {frame.header.kind}"
+            raise Corrupt(
+                segment.path, frame.offset, expected, f"{frame.header.payload_bytes} bytes: {error}"
+            ) from error
 
     def _apply(self, segment: Segment, frame: ScannedFrame) -> None:
         if self._reset_frame is not None:
             self._collect_reset_entry(segment, frame)
-        elif frame.head.kind == RecordKind.RESET:
+        elif frame.header.kind == RecordKind.RESET:
             (self._reset_entries_missing,) = COUNT.unpack(frame.payload)
             self._reset_frame = frame
             self._reset_entries = []
@@ -100,8 +102,8 @@ class _RecordReplayer:
             self._apply_record(segment, frame)
 
     def _collect_reset_entry(self, segment: Segment, frame: ScannedFrame) -> None:
-        if frame.head.kind != RecordKind.ENTRY:
-            raise Corrupt(segment.path, frame.offset, "an entry of a reset", f"kind {frame.head.kind}")
+        if frame.header.kind != RecordKind.ENTRY:
+            raise Corrupt(segment.path, frame.offset, "an entry of a reset", f"kind {frame.header.kind}")
         self._reset_entries.append(frame)
         self._reset_entries_missing -= 1
         self._apply_reset_if_complete(segment)
@@ -121,7 +123,7 @@ class _RecordReplayer:
     def _apply_record(self, segment: Segment, frame: ScannedFrame) -> None:
         journal = self.journal
         payload = frame.payload
-        match frame.head.kind:
+        match frame.header.kind:
             case RecordKind.ENTRY:
                 self._apply_entry(segment, frame)
             case RecordKind.VOTE:
@@ -156,7 +158,7 @@ class _RecordReplayer:
                 raise Corrupt(segment.path, frame.offset, expected, f"entry {index} of term {term}")
         else:
             journal.first_index = index
-        segment.add(index, frame.offset, HEAD_BYTES + frame.head.payload_bytes)
+        segment.add(index, frame.offset, HEAD_BYTES + frame.header.payload_bytes)
         if not journal.terms.values or journal.terms.values[-1] != term:
             journal.terms.set_from(index, term)
         journal.last_index = index
@@ -191,23 +193,23 @@ def replay(journal: RaftJournal, directory: SegmentDirectory, oldest_id: int = 0
         return
     replayer = _RecordReplayer(journal)
     open_segments = [directory.open(segment_id) for segment_id in segment_ids]
-    _, newest_head = open_segments[-1]
-    obsolete_ids = [segment_id for segment_id in segment_ids if segment_id < newest_head.oldest_segment]
+    _, newest_header = open_segments[-1]
+    obsolete_ids = [segment_id for segment_id in segment_ids if segment_id < newest_header.oldest_segment]
     retained_segments = open_segments[len(obsolete_ids) :]
     _require_consecutive(directory, segment_ids[len(obsolete_ids) :])
     for file, _ in open_segments[: len(obsolete_ids)]:
         file.close()
 
     torn_tail = None
-    heads = [head for _, head in retained_segments]
-    for position, (file, head) in enumerate(retained_segments):
-        replayer.start_segment(file.path, head, is_first=position == 0)
-        next_head = heads[position + 1] if position + 1 < len(heads) else None
-        torn_tail = _replay_segment(replayer, file, head, next_head)
-    if replayer.oldest_segment < heads[0].segment_id:
+    headers = [header for _, header in retained_segments]
+    for position, (file, header) in enumerate(retained_segments):
+        replayer.start_segment(file.path, header, is_first=position == 0)
+        next_header = headers[position + 1] if position + 1 < len(headers) else None
+        torn_tail = _replay_segment(replayer, file, header, next_header)
+    if replayer.oldest_segment < headers[0].segment_id:
         raise Corrupt(directory.path(replayer.oldest_segment), 0, "a segment", "no file")
 
-    obsolete_ids += _drop_below(journal, replayer.oldest_segment)
+    obsolete_ids += _drop_segments_below(journal, replayer.oldest_segment)
     obsolete_ids += all_ids[: len(all_ids) - len(segment_ids)]
     # The process that created the newest segment may have stopped before it synced the rename.
     directory.sync_directory()
@@ -223,10 +225,10 @@ def _oldest_needed_segment_id(directory: SegmentDirectory) -> int:
 
     Older files can exist and be corrupt, if the power failed after `RaftJournal.drop_through` but before their removal.
     """
-    file, head = directory.open(directory.ids()[-1])
-    compactions = [frame.payload for frame in SegmentScan(file, head) if frame.head.kind == RecordKind.COMPACT]
+    file, header = directory.open(directory.ids()[-1])
+    compactions = [frame.payload for frame in SegmentScan(file, header) if frame.header.kind == RecordKind.COMPACT]
     file.close()
-    oldest_id = head.oldest_segment
+    oldest_id = header.oldest_segment
     for payload in compactions:
         if len(payload) == INDEX_TERM.size:  # replay reports any other size as corruption
             _, segment_id = INDEX_TERM.unpack(payload)
@@ -241,12 +243,12 @@ def _require_consecutive(directory: SegmentDirectory, ids: list[int]) -> None:
 
 
 def _replay_segment(
-    replayer: _RecordReplayer, file: File, head: SegmentHead, next_head: SegmentHead | None
+    replayer: _RecordReplayer, file: File, header: SegmentHead, next_header: SegmentHead | None
 ) -> TornTail | None:
-    """Replays one segment. For the last one, which has no `next_head`, also syncs it and erases any torn tail."""
+    """Replays one segment. For the last one, which has no `next_header`, also syncs it and erases any torn tail."""
     journal = replayer.journal
-    scan = SegmentScan(file, head)
-    segment = Segment(head.segment_id, head.salt, file.path, file.size(), scan.end)
+    scan = SegmentScan(file, header)
+    segment = Segment(header.segment_id, header.salt, file.path, file.size(), scan.end)
     segment.file = file
     journal.segments.append(segment)
     offsets: list[int] = []
@@ -254,22 +256,22 @@ def _replay_segment(
     for frame in scan:
         replayer.apply(segment, frame)
         offsets.append(frame.offset)
-        durable_seq = frame.head.synced
+        durable_seq = frame.header.synced
     journal.seq = scan.next_seq - 1
     segment.end = scan.end
     unfinished_reset = replayer.unfinished_reset
-    if next_head is not None:
-        if scan.next_seq != next_head.first_seq or unfinished_reset is not None:
-            expected = f"frame {scan.next_seq} (durable, the next segment begins with {next_head.first_seq})"
+    if next_header is not None:
+        if scan.next_seq != next_header.first_seq or unfinished_reset is not None:
+            expected = f"frame {scan.next_seq} (durable, the next segment begins with {next_header.first_seq})"
             raise Corrupt(file.path, scan.end, expected, "none")
         return None
     if unfinished_reset is None:
         torn_tail = scan.check_end()
     else:
-        torn_tail = scan.check_end(unfinished_reset.offset, unfinished_reset.head.seq)
-        journal.seq = unfinished_reset.head.seq - 1
+        torn_tail = scan.check_end(unfinished_reset.offset, unfinished_reset.header.seq)
+        journal.seq = unfinished_reset.header.seq - 1
         segment.end = unfinished_reset.offset
-    durable_frame_count = max(0, durable_seq + 1 - head.first_seq)
+    durable_frame_count = max(0, durable_seq + 1 - header.first_seq)
     try:
         # The remaining frames may exist only in the page cache, which marks them as clean after a failed fdatasync.
         # Syncing is therefore not enough: they must be written again.
@@ -285,11 +287,11 @@ def _replay_segment(
     return torn_tail
 
 
-def _drop_below(journal: RaftJournal, oldest_id: int) -> list[int]:
+def _drop_segments_below(journal: RaftJournal, oldest_id: int) -> list[int]:
     """Forgets the segments before `oldest_id`, whose removal a crash has interrupted, and returns their ids."""
     dropped_segments = [segment for segment in journal.segments if segment.segment_id < oldest_id]
     for segment in dropped_segments:
-        invariant(segment.stop_index <= journal.base or not segment.offsets, "only covered entries are dropped")
+        invariant(segment.stop_index <= journal.base or not segment.offsets, "a checkpoint must cover dropped entries")
         if segment.file is not None:
             segment.file.close()
     del journal.segments[: len(dropped_segments)]

@@ -3,7 +3,7 @@
 A file starts under the name `spare`, and is renamed to a name such as `0000000000000007.seg` once it has a header. In
 the journal the header is synced first, so a segment without a valid header is corrupt, and never merely incomplete. A
 dropped segment becomes the next spare. Its blocks have already been written, which makes fdatasync a third cheaper than
-on a new file.
+on a new file. The old frames in such a file are invalid, because each segment seeds its checksums with a new *salt*.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from lastgood_server.wal.frame import (
     NO_OWNER,
     RECYCLED,
     SEGMENT_HEADER_BYTES,
-    LogFrameHead,
+    FrameHeader,
     Purpose,
     SegmentHead,
     pack_segment_head,
@@ -44,7 +44,7 @@ class SegmentDirectory:
     def __init__(
         self, disk: Disk, directory: str, purpose: Purpose, segment_bytes: int, owner: bytes = NO_OWNER
     ) -> None:
-        """`owner` is the incarnation of the data directory. It is stored in each header and checked by `open`."""
+        """`owner` is the data directory's incarnation (random ID), which each header stores and `open` checks."""
         self.disk = disk
         self.directory = directory
         self.purpose = purpose
@@ -52,7 +52,7 @@ class SegmentDirectory:
         self.owner = owner
         # Called when the disk is full. Returns whether it could free the given number of bytes.
         self.free_disk: Callable[[int], bool] = lambda nbytes: False
-        self.spare_ready = False  # whether disk space is allocated for the next segment
+        self.is_spare_allocated = False  # whether disk space is allocated for the next segment
         self._spare: File | None = None
         self._spare_recycled = False
         self._spare_may_be_stale = True  # if a spare file exists, an earlier process has left it
@@ -74,15 +74,15 @@ class SegmentDirectory:
             file = self.disk.open(path)
         except FileNotFoundError:
             raise Corrupt(path, 0, "a segment", "no file") from None
-        head = unpack_segment_head(file.pread(SEGMENT_HEADER_BYTES, 0), path, self.purpose)
-        if head.segment_id != segment_id:
-            raise Corrupt(path, 0, f"segment {segment_id}", f"segment {head.segment_id}")
-        require_owner(path, head, self.owner)
+        header = unpack_segment_head(file.pread(SEGMENT_HEADER_BYTES, 0), path, self.purpose)
+        if header.segment_id != segment_id:
+            raise Corrupt(path, 0, f"segment {segment_id}", f"segment {header.segment_id}")
+        require_owner(path, header, self.owner)
         if self.purpose is Purpose.JOURNAL:
-            require_full_length(file, head)
-        return file, head
+            require_full_length(file, header)
+        return file, header
 
-    def create(self, head: SegmentHead, nbytes: int, *, durable: bool = True, bytes_min: int | None = None) -> File:
+    def create(self, header: SegmentHead, nbytes: int, *, durable: bool = True, bytes_min: int | None = None) -> File:
         """Creates a segment of at least `nbytes`, or of `bytes_min` if the disk is full. Raises OSError (ENOSPC).
 
         Unless `durable` is set, the caller must sync the file and the directory before anything refers to the segment.
@@ -94,10 +94,10 @@ class SegmentDirectory:
             if not is_disk_full(error):
                 raise
             spare = self._allocate_on_full_disk(preferred_bytes if bytes_min is None else bytes_min)
-        flags = head.flags | (RECYCLED if self._spare_recycled else 0)
-        final_head = head._replace(flags=flags, nbytes=spare.size(), owner=self.owner)
-        spare.pwrite(pack_segment_head(final_head), 0)
-        path = self.path(head.segment_id)
+        flags = header.flags | (RECYCLED if self._spare_recycled else 0)
+        final_header = header._replace(flags=flags, nbytes=spare.size(), owner=self.owner)
+        spare.pwrite(pack_segment_head(final_header), 0)
+        path = self.path(header.segment_id)
         if durable:
             spare.fdatasync()
         self.disk.rename(f"{self.directory}/{SPARE}", path)
@@ -105,7 +105,7 @@ class SegmentDirectory:
             self.sync_directory()
         spare.path = path
         self._spare = None
-        self.spare_ready = False
+        self.is_spare_allocated = False
         return spare
 
     def _allocate(self, nbytes: int) -> File:
@@ -147,13 +147,13 @@ class SegmentDirectory:
 
     @property
     def is_spare_prepared(self) -> bool:
-        """True if `prepare_spare` has nothing left to do."""
-        return self.spare_ready and (self._spare_recycled or self._spare_zeroed_bytes >= self.segment_bytes)
+        """Whether the spare file is allocated and either recycled or zeroed, so that `prepare_spare` has no work."""
+        return self.is_spare_allocated and (self._spare_recycled or self._spare_zeroed_bytes >= self.segment_bytes)
 
     def prepare_spare(self, step_bytes: int = ZERO_STEP_BYTES) -> None:
         """Allocates the spare file and, unless it is recycled, fills its next `step_bytes` with zeros.
 
-        On a full disk, `spare_ready` stays False and the next call retries. Other errors are raised.
+        On a full disk, `is_spare_allocated` stays False and the next call retries. Other errors are raised.
         """
         try:
             spare = self._spare or self._open_spare(self.segment_bytes)
@@ -189,33 +189,33 @@ class SegmentDirectory:
         self._spare = spare
         self._spare_recycled = recycled
         self._spare_zeroed_bytes = 0
-        self.spare_ready = spare.size() >= self.segment_bytes
+        self.is_spare_allocated = spare.size() >= self.segment_bytes
         return spare
 
     def close(self) -> None:
         if self._spare is not None:
             self._spare.close()
             self._spare = None
-            self.spare_ready = False
+            self.is_spare_allocated = False
 
 
-def require_owner(path: str, head: SegmentHead, owner: bytes) -> None:
+def require_owner(path: str, header: SegmentHead, owner: bytes) -> None:
     """Raises Corrupt if the segment belongs to another data directory."""
-    if NO_OWNER not in (owner, head.owner) and head.owner != owner:
-        raise Corrupt(path, 0, f"a segment of incarnation {owner.hex()}", f"one of {head.owner.hex()}")
+    if NO_OWNER not in (owner, header.owner) and header.owner != owner:
+        raise Corrupt(path, 0, f"a segment of incarnation {owner.hex()}", f"one of {header.owner.hex()}")
 
 
-def require_full_length(file: File, head: SegmentHead) -> None:
+def require_full_length(file: File, header: SegmentHead) -> None:
     """Raises Corrupt if a journal segment has shrunk, because the missing end may have held acknowledged records."""
-    if file.size() < head.nbytes:
-        raise Corrupt(file.path, file.size(), f"a file of {head.nbytes} bytes", f"its end at {file.size()}")
+    if file.size() < header.nbytes:
+        raise Corrupt(file.path, file.size(), f"a file of {header.nbytes} bytes", f"its end at {file.size()}")
 
 
 class ScannedFrame(NamedTuple):
     """An intact frame, with its offset in the segment and its verified payload."""
 
     offset: int
-    head: LogFrameHead
+    header: FrameHeader
     payload: memoryview
 
 
@@ -234,59 +234,65 @@ class SegmentScan:
     there.
     """
 
-    def __init__(self, file: File, head: SegmentHead) -> None:
+    def __init__(self, file: File, header: SegmentHead) -> None:
         self.path = file.path
-        self.head = head
+        self.header = header
         self.bytes = memoryview(file.pread(file.size(), 0))
         self.end = SEGMENT_HEADER_BYTES
-        self.next_seq = head.first_seq
+        self.next_seq = header.first_seq
 
     def __iter__(self) -> Iterator[ScannedFrame]:
         raw = self.bytes
-        salt = self.head.salt
+        salt = self.header.salt
         while True:
             offset = self.end
-            head = unpack_head(raw, offset, salt)
-            if head is None or head.seq != self.next_seq:
+            header = unpack_head(raw, offset, salt)
+            if header is None or header.seq != self.next_seq:
                 return
-            payload = raw[offset + HEAD_BYTES : offset + HEAD_BYTES + head.payload_bytes]
-            if len(payload) != head.payload_bytes or crc32(payload) != head.payload_crc:
+            payload = raw[offset + HEAD_BYTES : offset + HEAD_BYTES + header.payload_bytes]
+            if len(payload) != header.payload_bytes or crc32(payload) != header.payload_crc:
                 return
-            self.end = offset + HEAD_BYTES + head.payload_bytes
+            self.end = offset + HEAD_BYTES + header.payload_bytes
             self.next_seq += 1
-            yield ScannedFrame(offset, head, payload)
+            yield ScannedFrame(offset, header, payload)
 
-    def check_end(self, cut_offset: int | None = None, cut_seq: int | None = None) -> TornTail | None:
+    def check_end(self, reset_offset: int | None = None, reset_seq: int | None = None) -> TornTail | None:
         """Returns the torn tail, or None if the segment ends cleanly. Raises Corrupt if a durable frame is invalid.
 
         An invalid frame counts as corrupt only if a later frame records it as durable. The mere existence of later
         frames proves nothing, because a disk may persist the end of an unsynced write and lose its start.
 
-        `cut_offset` and `cut_seq` identify the first frame of an incomplete reset. The torn tail then starts there.
+        `reset_offset` and `reset_seq` identify the first frame of a `RaftJournal.reset` whose entries were not all
+        written. The torn tail then starts there.
         """
-        later_heads = list(self.heads_from(self.end))
-        for offset, head in later_heads:
-            if head.synced >= self.next_seq:
-                expected = f"frame {self.next_seq} (durable, says the frame {head.seq} at {offset})"
+        later_headers = list(self.headers_from(self.end))
+        for offset, header in later_headers:
+            if header.synced >= self.next_seq:  # `synced` is the highest sequence number that was durable
+                expected = f"frame {self.next_seq} (durable, says the frame {header.seq} at {offset})"
                 raise Corrupt(self.path, self.end, expected, bytes(self.bytes[self.end : self.end + HEAD_BYTES]).hex())
-        start = self.end if cut_offset is None else cut_offset
-        if cut_seq is not None:
-            invariant(cut_seq < self.next_seq, "a cut lies before the end", cut_seq=cut_seq, next_seq=self.next_seq)
-        if cut_offset is None and not later_heads:
+        start = self.end if reset_offset is None else reset_offset
+        if reset_seq is not None:
+            invariant(
+                reset_seq < self.next_seq,
+                "a reset must start at an intact frame",
+                reset_seq=reset_seq,
+                next_seq=self.next_seq,
+            )
+        if reset_offset is None and not later_headers:
             # A recycled file may have any bytes after its last frame, whereas a new file has only zeros.
-            ends_cleanly = self.head.flags & RECYCLED or not bytes(self.bytes[start:]).strip(b"\0")
+            ends_cleanly = self.header.flags & RECYCLED or not bytes(self.bytes[start:]).strip(b"\0")
             if ends_cleanly:
                 return None
         return TornTail(self.path, start, len(self.bytes) - start)
 
-    def heads_from(self, start: int) -> Iterator[tuple[int, LogFrameHead]]:
+    def headers_from(self, start: int) -> Iterator[tuple[int, FrameHeader]]:
         """Searches for intact frame headers at every offset from `start` on, and yields (offset, header) for each."""
         raw = bytes(self.bytes[start:])
         magic_offset = raw.find(MAGIC)
         while magic_offset >= 0:
-            head = unpack_head(raw, magic_offset, self.head.salt)
-            if head is not None:
-                yield start + magic_offset, head
+            header = unpack_head(raw, magic_offset, self.header.salt)
+            if header is not None:
+                yield start + magic_offset, header
             magic_offset = raw.find(MAGIC, magic_offset + 1)
 
 
@@ -323,25 +329,25 @@ class SegmentVerifier:
     def verify_next(self) -> int:
         """Verifies the header or the next frames, and returns their size in bytes. Raises Corrupt or OSError."""
         if self.next_offset == 0:
-            segment_head = unpack_segment_head(self.file.pread(SEGMENT_HEADER_BYTES, 0), self.file.path, self.purpose)
-            self.salt = segment_head.salt
-            self.next_seq = segment_head.first_seq
+            segment_header = unpack_segment_head(self.file.pread(SEGMENT_HEADER_BYTES, 0), self.file.path, self.purpose)
+            self.salt = segment_header.salt
+            self.next_seq = segment_header.first_seq
             self.next_offset = SEGMENT_HEADER_BYTES
             return SEGMENT_HEADER_BYTES
         start = self.next_offset
         raw = self.file.pread(min(VERIFY_STEP_BYTES, self.end - start), start)
-        first_head = unpack_head(raw, 0, self.salt)
-        if first_head is not None and HEAD_BYTES + first_head.payload_bytes > len(raw):  # larger than one step
-            raw = self.file.pread(min(HEAD_BYTES + first_head.payload_bytes, self.end - start), start)
+        first_header = unpack_head(raw, 0, self.salt)
+        if first_header is not None and HEAD_BYTES + first_header.payload_bytes > len(raw):  # larger than one step
+            raw = self.file.pread(min(HEAD_BYTES + first_header.payload_bytes, self.end - start), start)
         offset = 0
         while offset < len(raw):
-            head = unpack_head(raw, offset, self.salt)
-            frame_bytes = HEAD_BYTES + head.payload_bytes if head is not None else HEAD_BYTES
+            header = unpack_head(raw, offset, self.salt)
+            frame_bytes = HEAD_BYTES + header.payload_bytes if header is not None else HEAD_BYTES
             if offset + frame_bytes > len(raw) and offset:
                 break  # the next step reads this frame completely
-            head, _ = read_payload(raw, self.file.path, start + offset, self.salt, offset)
-            if head.seq != self.next_seq:
-                raise Corrupt(self.file.path, start + offset, f"frame {self.next_seq}", f"frame {head.seq}")
+            header, _ = read_payload(raw, self.file.path, start + offset, self.salt, offset)
+            if header.seq != self.next_seq:
+                raise Corrupt(self.file.path, start + offset, f"frame {self.next_seq}", f"frame {header.seq}")
             self.next_seq += 1
             self.frames_verified += 1
             offset += frame_bytes

@@ -60,13 +60,13 @@ class UndoConfig:
 class UndoPayloadKind(IntEnum):
     """The type of a record, for sequential readers.
 
-    It is stored in the frame's `synced` field, which older releases ignore in the undo log.
+    It reuses the frame's `synced` field, whose original meaning applies only to the journal. Older releases ignore it.
     """
 
     COPY = 0  # a copy of an earlier record or of another node's record; older releases wrote only this value
-    CHANGES = 1  # new undo records from apply, or their last fragment
-    PIECE = 2  # a fragment of new undo records, which the next record continues
-    IMAGES = 3  # before-images that new undo records retain by reference
+    CHANGES = 1  # a complete group of new undo records, or its final fragment
+    PIECE = 2  # a non-final fragment of such a group, which the next frame continues
+    IMAGES = 3  # copies of the heap pages that new undo records refer to instead of containing them
 
 
 class _Segment:
@@ -83,7 +83,7 @@ class _Segment:
 
 @dataclass(frozen=True)
 class UndoMark:
-    """Everything that one `sync` makes durable: all records before `tail`."""
+    """The work for one `sync`: the files that must be synced to make all records before `tail` durable."""
 
     tail: int
     files: tuple[File, ...]
@@ -120,9 +120,9 @@ class Extent(NamedTuple):
         """
         offset = self.position & OFFSET_MASK
         raw = read_or_nothing(self.file, min(bytes_max, self.stop - offset), offset)
-        first_head = unpack_head(raw, 0, self.salt)
-        if first_head is not None and HEAD_BYTES + first_head.payload_bytes > len(raw):
-            raw = read_or_nothing(self.file, min(HEAD_BYTES + first_head.payload_bytes, self.stop - offset), offset)
+        first_header = unpack_head(raw, 0, self.salt)
+        if first_header is not None and HEAD_BYTES + first_header.payload_bytes > len(raw):
+            raw = read_or_nothing(self.file, min(HEAD_BYTES + first_header.payload_bytes, self.stop - offset), offset)
         records, bytes_read = read_intact_frames(memoryview(raw), self.salt)
         if not records:
             raise Corrupt(self.file.path, offset, "an undo record", bytes(raw[:HEAD_BYTES]).hex())
@@ -144,8 +144,8 @@ class UndoLog:
         self._directory = directory
         self._segments: dict[int, _Segment] = {}  # by id, in ascending order
         self._active: _Segment | None = None  # None until the first append after opening
-        self._seq = 0
-        self._salt = 0  # the active segment's salt
+        self._seq = 0  # the sequence number of the last frame
+        self._salt = 0  # the random seed of the active segment's checksums
         self._pending_buffers: list[Buffer] = []  # to be written at `_flushed_offset` in the active segment
         self._flushed_offset = 0
         self._unsynced_files: dict[int, File] = {}
@@ -157,10 +157,10 @@ class UndoLog:
         log = cls(SegmentDirectory(disk, directory, Purpose.UNDO, config.segment_bytes, owner), config)
         for segment_id in log._directory.ids():
             file = disk.open(log._directory.path(segment_id))
-            head = _read_segment_head(file, segment_id, owner)
+            header = _read_segment_header(file, segment_id, owner)
             size = file.size()
-            log._segments[segment_id] = _Segment(segment_id, head.salt if head else None, file, size, size)
-            log._seq = max(log._seq, head.first_seq if head else 0)
+            log._segments[segment_id] = _Segment(segment_id, header.salt if header else None, file, size, size)
+            log._seq = max(log._seq, header.first_seq if header else 0)
         return log
 
     # ------------------------------------------------------------------ appending
@@ -172,7 +172,7 @@ class UndoLog:
             return self._active.segment_id << OFFSET_BITS | self._active.end
         return (max(self._segments, default=0) + 1) << OFFSET_BITS
 
-    def append(self, record: Buffer, content: UndoPayloadKind = UndoPayloadKind.COPY) -> int:
+    def append(self, record: Buffer, kind: UndoPayloadKind = UndoPayloadKind.COPY) -> int:
         """Appends a live record, without syncing it, and returns its position. Raises FailStop if a write fails."""
         nbytes = HEAD_BYTES + len(record)
         active = self._active
@@ -180,7 +180,7 @@ class UndoLog:
             active = self._start_segment(nbytes)
         self._seq += 1
         self._pending_buffers.append(
-            pack_head(RecordKind.UNDO, len(record), self._seq, content, crc32(record), self._salt)
+            pack_head(RecordKind.UNDO, len(record), self._seq, kind, crc32(record), self._salt)
         )
         self._pending_buffers.append(record)
         position = active.segment_id << OFFSET_BITS | active.end
@@ -207,7 +207,7 @@ class UndoLog:
         except OSError as error:
             self.failure = str(error)
             raise FailStop("the undo log cannot grow", error=str(error)) from error
-        return self._directory.spare_ready and nbytes <= self.config.segment_bytes - SEGMENT_HEADER_BYTES
+        return self._directory.is_spare_allocated and nbytes <= self.config.segment_bytes - SEGMENT_HEADER_BYTES
 
     @property
     def path(self) -> str:
@@ -223,7 +223,7 @@ class UndoLog:
         active = self._active
         active_free_bytes = active.capacity - active.end if active is not None else 0
         return active_free_bytes + (
-            self._directory.segment_bytes - SEGMENT_HEADER_BYTES if self._directory.spare_ready else 0
+            self._directory.segment_bytes - SEGMENT_HEADER_BYTES if self._directory.is_spare_allocated else 0
         )
 
     def flush(self) -> None:
@@ -232,8 +232,9 @@ class UndoLog:
         if active is None or not self._pending_buffers:
             return
         if self.failure is not None:
-            # A flush on behalf of a reader may have lost records. These ones would be written at their positions.
-            raise FailStop("the undo log has failed before", first=self.failure)
+            # An earlier flush, triggered by a read, may have lost its buffer. Continuing would write the pending
+            # records at the positions of the lost ones.
+            raise FailStop("the undo log has already failed", first_error=self.failure)
         buffers = self._pending_buffers
         self._pending_buffers = []
         try:
@@ -250,9 +251,9 @@ class UndoLog:
         bytes_min = SEGMENT_HEADER_BYTES + nbytes
         capacity = max(self.config.segment_bytes, bytes_min)
         reduced_capacity = max(bytes_min, min(FULL_DISK_SEGMENT_BYTES, self.config.segment_bytes))
-        invariant(capacity <= OFFSET_MASK, "an offset has 32 bits", capacity=capacity)
+        invariant(capacity <= OFFSET_MASK, "segment offsets must fit in 32 bits", capacity=capacity)
         salt = int.from_bytes(self._directory.disk.entropy(4), "big")
-        head = SegmentHead(
+        header = SegmentHead(
             purpose=Purpose.UNDO,
             flags=0,
             segment_id=segment_id,
@@ -266,7 +267,7 @@ class UndoLog:
             vote=None,
         )
         try:
-            file = self._directory.create(head, capacity, durable=False, bytes_min=reduced_capacity)
+            file = self._directory.create(header, capacity, durable=False, bytes_min=reduced_capacity)
         except OSError as error:
             self.failure = str(error)
             raise FailStop("the undo log cannot grow", error=str(error), nbytes=reduced_capacity) from error
@@ -295,7 +296,7 @@ class UndoLog:
         Raises FailStop if the disk fails, and on every later call.
         """
         if self.failure is not None:
-            raise FailStop("the undo log has failed before", first=self.failure)
+            raise FailStop("the undo log has already failed", first_error=self.failure)
         mark = mark if mark is not None else self.mark()
         try:
             for file in mark.files:
@@ -328,9 +329,9 @@ class UndoLog:
         frame_bytes = HEAD_BYTES + _payload_bytes(raw)
         if frame_bytes > len(raw) and len(raw) >= HEAD_BYTES:
             raw = read_or_nothing(segment.file, min(frame_bytes, segment.end - offset), offset)
-        head, payload = read_payload(raw, path, offset, segment.salt)
-        if head.kind != RecordKind.UNDO:
-            raise Corrupt(path, offset, "an undo record", f"kind {head.kind}")
+        header, payload = read_payload(raw, path, offset, segment.salt)
+        if header.kind != RecordKind.UNDO:
+            raise Corrupt(path, offset, "an undo record", f"kind {header.kind}")
         return bytes(payload)
 
     def read_part(self, position: int, start: int, nbytes: int) -> bytes:
@@ -354,10 +355,10 @@ class UndoLog:
         """Yields all records in order as (position, record), live or not. A segment ends at its first invalid frame."""
         self.flush()
         for segment_id, segment in self._segments.items():
-            head = _read_segment_head(segment.file, segment_id, self._directory.owner)
-            if head is None:
+            header = _read_segment_header(segment.file, segment_id, self._directory.owner)
+            if header is None:
                 continue
-            for frame in SegmentScan(segment.file, head):
+            for frame in SegmentScan(segment.file, header):
                 yield segment_id << OFFSET_BITS | frame.offset, bytes(frame.payload)
 
     # ------------------------------------------------------------------ sequential readers
@@ -394,7 +395,7 @@ class UndoLog:
 
         The next append starts a new segment, so that a stale frame cannot be mistaken for a new one.
         """
-        invariant(self._active is None, "truncation is for recovery only", tail=tail)
+        invariant(self._active is None, "the log must not be truncated after an append", tail=tail)
         self.durable_tail = tail
         last_id = tail >> OFFSET_BITS
         offset = tail & OFFSET_MASK
@@ -433,10 +434,15 @@ class UndoLog:
         """Counts the record of `nbytes` at `position` as dead. It stays readable until its segment is dropped."""
         segment = self._segments[position >> OFFSET_BITS]
         segment.live_bytes -= HEAD_BYTES + nbytes
-        invariant(segment.live_bytes >= 0, "a record dies once", position=position, live_bytes=segment.live_bytes)
+        invariant(
+            segment.live_bytes >= 0,
+            "a record must not be released twice",
+            position=position,
+            live_bytes=segment.live_bytes,
+        )
 
     def hold(self) -> UndoHold:
-        """Returns a hold that keeps the currently live records readable. It does not affect later segments."""
+        """Keeps the currently live records readable, even if they are released, until the result is discarded."""
         hold = UndoHold(frozenset(segment_id for segment_id, segment in self._segments.items() if segment.live_bytes))
         self._holds.add(hold)
         return hold
@@ -465,7 +471,8 @@ class UndoLog:
         """Returns the closed segments whose fraction of live bytes is at most `live_ratio_max`, lowest first.
 
         Compacting these frees the most disk space for the least work. `evicted_bytes` maps segment ids to the number of
-        bytes within live records that no longer need to be copied.
+        bytes within live records that need not be copied, because their versions have left the history
+        (node/undo/window.py).
         """
         evicted_bytes = evicted_bytes or {}
         ratios = [
@@ -478,7 +485,11 @@ class UndoLog:
     def drop(self, segment_ids: Iterable[int]) -> None:
         """Drops dead segments, once a checkpoint that does not refer to them is durable."""
         for segment_id in segment_ids:
-            invariant(self._segments[segment_id].live_bytes == 0, "only dead segments go", segment=segment_id)
+            invariant(
+                self._segments[segment_id].live_bytes == 0,
+                "a segment with live records must not be dropped",
+                segment=segment_id,
+            )
             self._remove(segment_id)
 
     def _remove(self, segment_id: int) -> None:
@@ -500,13 +511,13 @@ class UndoLog:
 
     @property
     def bytes_allocated(self) -> int:
-        """Bytes on disk, without the spare segment."""
+        """The disk space of the segments, excluding the spare file."""
         return sum(segment.capacity for segment in self._segments.values())
 
     @property
     def bytes_on_disk(self) -> int:
-        """Bytes of all files of the log."""
-        return self.bytes_allocated + (self._directory.segment_bytes if self._directory.spare_ready else 0)
+        """The disk space of the entire log: `bytes_allocated` plus the spare file."""
+        return self.bytes_allocated + (self._directory.segment_bytes if self._directory.is_spare_allocated else 0)
 
     def close(self) -> None:
         """Closes without making anything durable."""
@@ -515,14 +526,14 @@ class UndoLog:
         self._directory.close()
 
 
-def _read_segment_head(file: File, segment_id: int, owner: bytes) -> SegmentHead | None:
+def _read_segment_header(file: File, segment_id: int, owner: bytes) -> SegmentHead | None:
     """Returns a segment's header, or None if it is corrupt or belongs to another segment or data directory."""
     try:
-        head = unpack_segment_head(file.pread(SEGMENT_HEADER_BYTES, 0), file.path, Purpose.UNDO)
-        require_owner(file.path, head, owner)
+        header = unpack_segment_head(file.pread(SEGMENT_HEADER_BYTES, 0), file.path, Purpose.UNDO)
+        require_owner(file.path, header, owner)
     except Corrupt:
         return None
-    return head if head.segment_id == segment_id else None
+    return header if header.segment_id == segment_id else None
 
 
 def _payload_bytes(raw: bytes) -> int:

@@ -94,7 +94,7 @@ async def test_failed_sync_is_not_retried(tmp_path: Path, monkeypatch: pytest.Mo
     assert isinstance(await failed, FailStop) and not durable.is_set()
     assert journal.durable_lsn < journal.lsn
     journal.append(b"later", 2, 1)
-    with pytest.raises(FailStop, match="failed before"):
+    with pytest.raises(FailStop, match="already failed"):
         journal.sync_now()
     running.stop()
 

@@ -161,7 +161,7 @@ class Follower:
     def start_full(self) -> None:
         """Somebody took the last byte, the spare segment's too."""
         self.disk.capacity_bytes = 0
-        if self.disk.exists(SPARE) and not self.node.storage.undo._directory.spare_ready:
+        if self.disk.exists(SPARE) and not self.node.storage.undo._directory.is_spare_allocated:
             self.disk.unlink(SPARE)
         self.start()
         self.disk.capacity_bytes = self.rng.choice([None, None, None, 0])
