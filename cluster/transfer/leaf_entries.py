@@ -215,8 +215,8 @@ def merge(base: LeafEntries, positions: bytes, newer: LeafEntries) -> LeafEntrie
 def entries_of(leaf: Leaf) -> LeafEntries:
     """Returns the entries of a frozen leaf whose pages are hashed."""
     if isinstance(leaf, CompactLeaf):
-        slot_bytes = leaf.numbers
-        versions_and_marks = leaf.facts
+        slot_bytes = leaf.packed_slots
+        versions_and_marks = leaf.versions_and_marks
         slot_list = memoryview(slot_bytes).cast("I").tolist()
         if all(slot_list):  # A leaf without gaps is faster to convert without NumPy.
             versions = versions_and_marks[: 8 * len(slot_list)]

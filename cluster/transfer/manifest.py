@@ -175,7 +175,7 @@ def leaf_row(leaf: Leaf, uid: int, leaf_no: int) -> tuple[bytes, bytes]:
 
 def _compact_leaf_digest(leaf: CompactLeaf) -> bytes:
     """Returns the digest of a compact leaf without expanding it to a full block."""
-    slots = memoryview(leaf.numbers).cast("I").tolist()
+    slots = memoryview(leaf.packed_slots).cast("I").tolist()
     heap = leaf.heap
     return leaf.digest or leaf_digest(
         page_digests_in(heap, slots) + absent_digests(heap.page_size)[len(slots) * DIGEST_BYTES :]

@@ -1,4 +1,4 @@
-"""The emergency reserve of disk space.
+"""The *ballast*: a file that holds an emergency reserve of disk space.
 
 On a full disk, it lets a node apply the entries that it has already accepted, and commit the checkpoint that frees more
 space.
@@ -35,9 +35,9 @@ class Ballast:
     def refill(self) -> bool:
         """Grows the file to its full size. Returns False if there is not enough disk space."""
         with self._lock:
-            return self._hold()
+            return self._refill_locked()
 
-    def _hold(self) -> bool:
+    def _refill_locked(self) -> bool:
         reserved_bytes = self.held_bytes
         if reserved_bytes >= self.nbytes or self.nbytes == 0:
             return True

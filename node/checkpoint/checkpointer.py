@@ -49,8 +49,8 @@ class Storage:
 
     store: CheckpointTarget
     undo: UndoLog
-    ballast: Ballast
-    ledger: Ledger
+    ballast: Ballast  # the emergency reserve of disk space
+    ledger: Ledger  # the index of the rows in `store`
     base: Base | None
     recovered: FrozenState | None
 
@@ -62,9 +62,9 @@ class CheckpointRun:
         self, frozen: FrozenState, base: Base, mark: UndoMark, dead_segments: list[int], started_ms: float
     ) -> None:
         self.frozen = frozen
-        self.base = base
-        self.mark = mark
-        self.dead_segments = dead_segments
+        self.base = base  # the log position and digest that identify this checkpoint
+        self.mark = mark  # the part of the undo log that must be synced first
+        self.dead_segments = dead_segments  # undo segments that can be dropped after the commit
         self.started_ms = started_ms
         # The worker thread sets these two, and the checkpointer adopts them after the commit.
         self.ledger: Ledger | None = None
@@ -143,7 +143,7 @@ class Checkpointer:
         if self.running or index == 0 or is_up_to_date:
             return False
         prev_term = self._term_at(index - 1) if index > 1 else 0
-        invariant(prev_term is not None, "the journal keeps the entry before the last applied one", index=index)
+        invariant(prev_term is not None, "the journal must retain the entry before the last applied one", index=index)
         started_ms = self._monotonic_ms()
         self._compactor.compact(self.machine.registry.undo_book)
         frozen = self.machine.freeze()
@@ -214,7 +214,7 @@ class Checkpointer:
         store = self.storage.store
         key = U64_PAIR.pack(uid, first_lvc)
         row = store.get(WINDOW, key)
-        invariant(row is not None, "the ledger knows what is stored", uid=uid, start=first_lvc)
+        invariant(row is not None, "a chunk in the ledger must have a stored row", uid=uid, start=first_lvc)
         columns: tuple[bytes, ...] = decode(unseal(store.path, WINDOW, key, row or b""), WindowRow, store.path).columns
         return columns
 
@@ -291,8 +291,8 @@ class Checkpointer:
 
         Pass the result to `commit_install` on a worker thread, and then to `finish_install` on the event loop.
         """
-        invariant(not self.running, "one checkpoint at a time")
-        invariant(frozen.whole, "an install brings a whole state", index=frozen.meta.applied_index)
+        invariant(not self.running, "only one checkpoint may run at a time")
+        invariant(frozen.whole, "an installed state must be complete", index=frozen.meta.applied_index)
         self.running = True
         for page_size in {_page_size(image) for image in stored_images(frozen.spaces).values()}:
             self.machine.registry.heaps.get(page_size)

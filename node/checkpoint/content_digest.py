@@ -54,7 +54,7 @@ class ContentDigest:
                 digests[uid] = _legacy_space_digest(image) if level < PACKED_SPACES else space_digest(image, level, {})
         self._space_digests.update(digests, frozen.removed_uids)
         hasher = _STATE_HASHER.copy()
-        hasher.update(_encode(msgspec.structs.replace(frozen.meta, blob_no=0)))  # blobs are local
+        hasher.update(_encode(msgspec.structs.replace(frozen.meta, blob_no=0)))  # `blob_no` differs between nodes
         self._space_digests.feed(hasher)
         return hasher.digest(DIGEST_BYTES)
 
@@ -72,7 +72,7 @@ def _legacy_space_digest(image: SpaceImage) -> bytes:
     hasher.update(_encode((*canonical_meta(image.meta), image.window.first_lvc, image.window.count)))
     _hash_page_table(hasher, image.leaves)
     for snapshot in image.snapshots:
-        # The root is derived, and one node may know it earlier than another.
+        # The root (the digest of the snapshot's content) is omitted, because nodes compute it at different times.
         hasher.update(_encode(msgspec.structs.replace(snapshot.meta, root=None)))
         _hash_page_table(hasher, snapshot.leaves)
     return hasher.digest(DIGEST_BYTES)

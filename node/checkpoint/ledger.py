@@ -3,9 +3,9 @@
 `CheckpointPlan` compares a frozen state with the ledger. Its `tables` method yields the rows to write and can be
 retried. The ledger changes only in `apply_to_ledger`, after the commit, so it always describes the durable checkpoint.
 
-The live state, snapshots and undo records share page table leaves, so each leaf is stored once and its *owners* are
-counted. The undo window of a space is stored in *chunks*, and each checkpoint adds one. A packed space stores all of
-this in a single row, and does not appear in the ledger.
+The live state, snapshots and undo records share page table leaves, so each leaf is stored once and its *owners* (the
+page tables that refer to it) are counted. The undo window of a space is stored in *chunks*, and each checkpoint adds
+one. A packed space (node/state/packed.py) stores all of this in a single row, and does not appear in the ledger.
 """
 
 from __future__ import annotations
@@ -73,7 +73,7 @@ class Ledger:
     def __init__(self, next_leaf_id: int = 1) -> None:
         self.next_leaf_id = next_leaf_id
         self.leaf_refs: dict[int, int] = {}  # the number of owners, by leaf id
-        self.owners: dict[Owner, bytes] = {}  # the packed leaf ids of each owner
+        self.owners: dict[Owner, bytes] = {}  # the encoded leaf ids of each owner
         self.spaces: dict[int, StoredSpace] = {}
 
 
@@ -105,7 +105,9 @@ class CheckpointPlan:
             (*(table.name for table in REPLICATED), WINDOW, SPACE) if frozen.whole else ()
         )
         if replace:
-            invariant(frozen.whole and not ledger.spaces, "a whole state replaces what is stored")
+            invariant(
+                frozen.whole and not ledger.spaces, "replacing all rows requires a complete state and an empty ledger"
+            )
             self.cleared_tables = tuple(table for table in TABLES if table != STATE)
         self._replace = replace
         self._read_columns = read_columns
@@ -266,7 +268,7 @@ class CheckpointPlan:
         frozen = self.frozen
         for replicated_table in REPLICATED:
             yield replicated_table.name, _replicated_rows(replicated_table, frozen.tables[replicated_table.name])
-        head = CheckpointHead(
+        header = CheckpointHead(
             checkpoint_version=CHECKPOINT_VERSION,
             heap_version=HEAP_VERSION,
             index=base.index,
@@ -278,7 +280,7 @@ class CheckpointPlan:
             next_leaf_id=self.next_leaf_id,
             meta=frozen.meta,
         )
-        yield STATE, [(HEAD_KEY, seal(HEAD_KEY, encode(head)))]
+        yield STATE, [(HEAD_KEY, seal(HEAD_KEY, encode(header)))]
 
     def _leaf_rows(self) -> Iterator[Row]:
         for leaf_id, leaf in self.new_leaves.values():
@@ -302,7 +304,7 @@ class CheckpointPlan:
         ledger.next_leaf_id = self.next_leaf_id
         for leaf_id, change in self.ref_changes.items():
             owner_count = ledger.leaf_refs.get(leaf_id, 0) + change
-            invariant(owner_count >= 0, "the number of owners is never negative", leaf=leaf_id)
+            invariant(owner_count >= 0, "a leaf's owner count must not be negative", leaf=leaf_id)
             if owner_count:
                 ledger.leaf_refs[leaf_id] = owner_count
             else:

@@ -2,6 +2,9 @@
 
 The caller then replays the journal from the checkpoint's index. Time and memory depend on the number of page table
 leaves and not on the amount of data, because a page is read and verified only on its first use.
+
+rows.py defines the stored rows, each of which is *sealed* with a checksum. Loading also builds the *ledger*, the index
+of those rows (ledger.py), and refills the *ballast*, the emergency reserve of disk space (ballast.py).
 """
 
 from __future__ import annotations
@@ -84,8 +87,8 @@ OWNER_KEY: Final = b"owner"
 SAMPLED_PAGES: Final = 64
 DECODE_BATCH_ROWS: Final = 4_096
 MSGPACK_ARRAY32_TAG: Final = 0xDD
-MSGPACK_ARRAY_HEAD: Final = Layout(">BI")
-CORRUPT_PAGES_MIN: Final = 2
+MSGPACK_ARRAY_HEADER: Final = Layout(">BI")
+CORRUPT_PAGES_MIN: Final = 2  # fewer corrupt pages in a sample do not indicate a wrong heap file
 
 
 def open_storage(
@@ -104,8 +107,9 @@ def open_storage(
     """Opens the checkpoint, heaps and undo log in `directory`, at the newest durable checkpoint.
 
     If `storage.recovered` is not None, pass it to `StateMachine.restore` before any slot is allocated. `owner` is the
-    incarnation of the data directory, and files of another incarnation are rejected. LMDB needs a real directory, so
-    with a simulated disk, pass either `checkpoint_folder` or a different `open_store`.
+    incarnation (random ID) of the data directory, and files of another incarnation are rejected. LMDB needs a real
+    directory, so with a simulated disk, pass either `checkpoint_folder` or a different `open_store`. `fault` lets tests
+    inject failures.
 
     Raises Corrupt for invalid data, and FailStop or OSError if the disk fails. Raises NewerLevel, before reading
     anything else, if `build` does not support the state's feature level. On an error, the store and the undo log are
@@ -116,9 +120,9 @@ def open_storage(
     with ExitStack() as cleanup:
         store = open_store(checkpoint_folder or str(root / CHECKPOINT_DIRECTORY), TABLES, fault=fault)
         cleanup.callback(store.close)
-        head = read_head(store)
-        if head is not None:
-            require_level(head.meta.extended_meta.needs, build)
+        header = read_header(store)
+        if header is not None:
+            require_level(header.meta.extended_meta.needs, build)
         undo = UndoLog.open(disk, str(root / UNDO_DIRECTORY), undo_config or UndoConfig(), owner)
         cleanup.callback(undo.close)
         ballast = Ballast(disk, str(root / BALLAST_FILE), ballast_bytes)
@@ -137,14 +141,15 @@ def _recover_storage(store: CheckpointTarget, undo: UndoLog, ballast: Ballast, h
         undo.truncate_to(0)
         ballast.refill()
         return Storage(store, undo, ballast, Ledger(), None, None)
-    undo.truncate_to(checkpoint.head.undo_tail)
+    undo.truncate_to(checkpoint.header.undo_tail)
+    # The live records of the undo log are the stored pieces of all blobs (groups of undo records).
     undo.recount(piece for pieces in checkpoint.frozen.blobs.values() for piece in without_holes(pieces))
     undo.require_headers()
     for heap in heaps.heaps.values():
         heap.rebuild()
     ballast.refill()
-    head = checkpoint.head
-    base = Base(head.index, head.term, head.prev_index, head.prev_term, head.digest)
+    header = checkpoint.header
+    base = Base(header.index, header.term, header.prev_index, header.prev_term, header.digest)
     return Storage(store, undo, ballast, checkpoint.ledger, base, checkpoint.frozen)
 
 
@@ -173,13 +178,13 @@ def verify_heap_sample(heaps: HeapSet) -> None:
         sampled_slots = used_slots[::step][: 2 * SAMPLED_PAGES].tolist()
         corrupt_slots = [slot for slot in sampled_slots if not heap.reread(slot)]
         if len(corrupt_slots) >= CORRUPT_PAGES_MIN and 2 * len(corrupt_slots) > len(sampled_slots):
-            expected = f"pages of their digests ({len(sampled_slots)} sampled)"
-            raise Corrupt(heap.path, corrupt_slots[0] * heap.page_size, expected, f"{len(corrupt_slots)} others")
+            expected = f"pages that match their digests ({len(sampled_slots)} sampled)"
+            raise Corrupt(heap.path, corrupt_slots[0] * heap.page_size, expected, f"{len(corrupt_slots)} mismatches")
 
 
 @dataclass
 class LoadedCheckpoint:
-    head: CheckpointHead
+    header: CheckpointHead
     frozen: FrozenState
     ledger: Ledger
 
@@ -195,16 +200,16 @@ def load_checkpoint(store: CheckpointTarget, heaps: HeapSet) -> LoadedCheckpoint
             gc.enable()
 
 
-def read_head(store: CheckpointTarget) -> CheckpointHead | None:
+def read_header(store: CheckpointTarget) -> CheckpointHead | None:
     """Returns the checkpoint's header, or None if there is none. Raises Corrupt for an unknown format version."""
-    head_row = store.get(STATE, HEAD_KEY)
-    if head_row is None:
+    header_row = store.get(STATE, HEAD_KEY)
+    if header_row is None:
         return None
-    head: CheckpointHead = decode(unseal(store.path, STATE, HEAD_KEY, head_row), CheckpointHead, store.path)
-    if (head.checkpoint_version, head.heap_version) != (CHECKPOINT_VERSION, HEAP_VERSION):
+    header: CheckpointHead = decode(unseal(store.path, STATE, HEAD_KEY, header_row), CheckpointHead, store.path)
+    if (header.checkpoint_version, header.heap_version) != (CHECKPOINT_VERSION, HEAP_VERSION):
         expected = f"checkpoint version {CHECKPOINT_VERSION}, heap version {HEAP_VERSION}"
-        raise Corrupt(store.path, 0, expected, f"{head.checkpoint_version}, {head.heap_version}")
-    return head
+        raise Corrupt(store.path, 0, expected, f"{header.checkpoint_version}, {header.heap_version}")
+    return header
 
 
 class _CheckpointLoader:
@@ -217,17 +222,17 @@ class _CheckpointLoader:
         self.leaves: dict[int, Leaf] = {}
 
     def load(self) -> LoadedCheckpoint | None:
-        head = read_head(self.store)
-        if head is None:
+        header = read_header(self.store)
+        if header is None:
             return None
-        self.ledger.next_leaf_id = head.next_leaf_id
+        self.ledger.next_leaf_id = header.next_leaf_id
         self._load_leaves()
         snapshots = self._load_snapshots()
         retained_leaves = self._load_retained()
         windows = self._load_windows()
         spaces: dict[int, AnyImage] = {}
-        packed_digests, summary, unpacked_rows = self._load_packed(spaces)
-        for key, value in unpacked_rows:
+        packed_digests, summary, ordinary_rows = self._load_packed(spaces)
+        for key, value in ordinary_rows:
             (uid,) = U64.unpack(key)
             row: SpaceRow = self._decode(value, SpaceRow)
             self.ledger.spaces.setdefault(uid, StoredSpace())
@@ -235,13 +240,13 @@ class _CheckpointLoader:
             window = self._build_window(uid, row, windows.get(uid, []), retained_leaves.get(uid, {}))
             spaces[uid] = SpaceImage(row.meta, leaves, tuple(snapshots.get(uid, ())), window)
         frozen = FrozenState(
-            meta=head.meta,
+            meta=header.meta,
             whole=True,
             spaces=SpaceImages(spaces, summary),
             space_digests=packed_digests,
             tables={table.name: RowsImage(dict(self._load_replicated_table(table))) for table in REPLICATED},
         )
-        return LoadedCheckpoint(head, frozen, self.ledger)
+        return LoadedCheckpoint(header, frozen, self.ledger)
 
     # ------------------------------------------------------------ rows
 
@@ -257,13 +262,13 @@ class _CheckpointLoader:
         while batch := list(islice(rows, DECODE_BATCH_ROWS)):
             keys, sealed_values = zip(*batch, strict=True)
             self._verify_checksums(table.name, keys, sealed_values)
-            array_head = MSGPACK_ARRAY_HEAD.pack(MSGPACK_ARRAY32_TAG, len(sealed_values))
-            encoded_array = b"".join([array_head, *[value[: -CRC.size] for value in sealed_values]])
+            array_header = MSGPACK_ARRAY_HEADER.pack(MSGPACK_ARRAY32_TAG, len(sealed_values))
+            encoded_array = b"".join([array_header, *[value[: -CRC.size] for value in sealed_values]])
             decoded_rows = self._decode(encoded_array, GenericAlias(list, (table.kind,)))
             yield from zip(map(decode_key, keys), decoded_rows, strict=True)
 
-    def _decode(self, value: bytes | memoryview, kind: object) -> Any:
-        return decode(value, kind, self.store.path)
+    def _decode(self, value: bytes | memoryview, row_type: object) -> Any:
+        return decode(value, row_type, self.store.path)
 
     def _load_leaves(self) -> None:
         for key, value in self._verified_rows(LEAF):
@@ -278,7 +283,7 @@ class _CheckpointLoader:
             self.leaves[leaf_id] = adopt_leaf(heap, stored_leaf, leaf_id)
 
     def _load_page_table(self, owner: Owner, raw: bytes, page_size: int | None = None) -> Leaves:
-        """Resolves a stored page table to loaded leaves, and records their owner in the ledger."""
+        """Resolves a stored page table to loaded leaves, and records in the ledger that `owner` refers to them."""
         leaf_numbers, packed_ids = unpack_table(raw)
         leaves: Leaves = {}
         refs = self.ledger.leaf_refs
@@ -300,8 +305,9 @@ class _CheckpointLoader:
         self, spaces: dict[int, AnyImage]
     ) -> tuple[DigestTable, RecoverySummary, list[tuple[bytes, bytes]]]:
         """Adds all packed spaces to `spaces`. Returns their digests and summary, and the rows of the other spaces.
-        There may be millions, so nothing is unpacked here."""
-        unpacked_rows: list[tuple[bytes, bytes]] = []
+        A packed space is a single row (node/state/packed.py). There may be millions, so they stay encoded.
+        """
+        ordinary_rows: list[tuple[bytes, bytes]] = []
         digests: list[bytes] = []
         summary = RecoverySummary()
         rows = self.store.rows(SPACE)
@@ -309,27 +315,29 @@ class _CheckpointLoader:
             keys, values = zip(*batch, strict=True)
             self._verify_checksums(SPACE, keys, values)
             format_tags = bytes(map(itemgetter(0), values))
-            unpacked_tags = format_tags.translate(None, PACKED_VERSIONS)  # deletes the tags of packed rows
-            if unpacked_tags:
-                unpacked_rows += [(key, value[: -CRC.size]) for key, value in batch if value[0] not in PACKED_VERSIONS]
+            ordinary_tags = format_tags.translate(None, PACKED_VERSIONS)  # deletes the tags of packed rows
+            if ordinary_tags:
+                ordinary_rows += [(key, value[: -CRC.size]) for key, value in batch if value[0] not in PACKED_VERSIONS]
                 values = tuple(value for value in values if value[0] in PACKED_VERSIONS)
-            packed_batch = decode_checkpoint_rows(values, self.store.path, sum_bytes=CRC.size)
+            packed_batch = decode_checkpoint_rows(values, self.store.path, checksum_bytes=CRC.size)
             uids = packed_batch.rows.fixed["uid"].tolist()
             summary.add(uids, packed_batch.rows)
             digests.append(packed_batch.digests)
-            slot_page_sizes = np.repeat(packed_batch.page_sizes, packed_batch.entries)
+            slot_page_sizes = np.repeat(packed_batch.page_sizes, packed_batch.slot_counts)
             page_sizes: list[int] = np.unique(packed_batch.page_sizes).tolist()
             for page_size in page_sizes:
                 in_this_heap = slot_page_sizes == page_size
                 self._adopt_slots(
-                    self.heaps.get(page_size), packed_batch.slots[in_this_heap], packed_batch.pages[in_this_heap]
+                    self.heaps.get(page_size), packed_batch.slots[in_this_heap], packed_batch.page_digests[in_this_heap]
                 )
             if len(page_sizes) == 1:
-                packed_spaces = map(Packed, repeat(self.heaps.get(page_sizes[0])), packed_batch.raws)
+                packed_spaces = map(Packed, repeat(self.heaps.get(page_sizes[0])), packed_batch.encoded_rows)
             else:
-                packed_spaces = map(Packed, map(self.heaps.get, packed_batch.page_sizes.tolist()), packed_batch.raws)
+                packed_spaces = map(
+                    Packed, map(self.heaps.get, packed_batch.page_sizes.tolist()), packed_batch.encoded_rows
+                )
             spaces.update(zip(uids, packed_spaces, strict=True))
-        return DigestTable(np.array(summary.uids, np.uint64), b"".join(digests)), summary, unpacked_rows
+        return DigestTable(np.array(summary.uids, np.uint64), b"".join(digests)), summary, ordinary_rows
 
     def _verify_checksums(self, table: str, keys: Sequence[bytes], sealed_values: Sequence[bytes]) -> None:
         """Verifies a batch of rows, three times as fast as one by one. Raises Corrupt for the first invalid row."""
@@ -338,7 +346,7 @@ class _CheckpointLoader:
                 unseal(self.store.path, table, key, value)
 
     def _adopt_slots(self, heap: Heap, slots: U32, page_digests: U8) -> None:
-        """Adds the references of packed spaces to their slots. Raises Corrupt for a slot beyond the heap."""
+        """References the slots of packed spaces and sets their digests. Raises Corrupt for a slot beyond the heap."""
         if len(slots) and int(slots.max()) >= heap.slots:
             raise Corrupt(heap.path, heap.slots * heap.page_size, f"slot {slots.max()}", "the end of the file")
         is_present = slots != 0

@@ -41,8 +41,8 @@ HEAD_KEY: Final = b"head"
 U64: Final = Layout(">Q")
 U64_PAIR: Final = Layout(">QQ")
 CRC: Final = Layout(">I")
-LEAF_HEAD: Final = Layout(">BBHI")  # page_shift codec pages block_bytes
-invariant(LEAF_HEAD.size == 8, "docs/internals/format.md, table checkpoint leaf", size=LEAF_HEAD.size)
+LEAF_HEADER: Final = Layout(">BBHI")  # page_shift codec pages block_bytes
+invariant(LEAF_HEADER.size == 8, "docs/internals/format.md, table checkpoint leaf", size=LEAF_HEADER.size)
 RAW_BLOCK: Final = 0
 LZ4_BLOCK: Final = 1
 
@@ -82,24 +82,24 @@ class SnapshotRow(msgspec.Struct, array_like=True, frozen=True):
 
 
 class WindowRow(msgspec.Struct, array_like=True, frozen=True):
-    """A chunk of an undo window: `rows` records from the LVC in the key on, as one little-endian array per column."""
+    """A chunk of an undo window: the records from the LVC in its key on, as one little-endian array per column."""
 
-    rows: int
+    rows: int  # the number of records
     columns: tuple[bytes, ...]
 
 
 encode: Final = msgspec.msgpack.Encoder().encode
 
 
-def decode(raw: bytes | memoryview, kind: Any, path: str) -> Any:
-    """Decodes a msgpack value of type `kind`, or raises Corrupt.
+def decode(raw: bytes | memoryview, row_type: Any, path: str) -> Any:
+    """Decodes a msgpack value of type `row_type`, or raises Corrupt.
 
     The checksum has already been verified, so a failure means that an incompatible version wrote the value.
     """
     try:
-        return msgspec.msgpack.decode(raw, type=kind)
+        return msgspec.msgpack.decode(raw, type=row_type)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-        raise Corrupt(path, 0, f"a value of type {getattr(kind, '__name__', kind)}", str(error)) from error
+        raise Corrupt(path, 0, f"a value of type {getattr(row_type, '__name__', row_type)}", str(error)) from error
 
 
 def seal(key: bytes, value: bytes) -> bytes:
@@ -168,7 +168,7 @@ def pack_table(leaves: Leaves, id_of: Callable[[Leaf], int]) -> tuple[bytes, byt
 
 
 def unpack_table(raw: bytes) -> tuple[list[int], bytes]:
-    """Returns the leaf numbers of an encoded page table, and its leaf ids in packed form."""
+    """Returns the leaf numbers of an encoded page table, and its leaf ids, which stay encoded."""
     count = len(raw) // 12
     return np.frombuffer(raw, "<u4", count).tolist(), bytes(raw[4 * count :])
 
@@ -196,10 +196,10 @@ def changed_ids(old: bytes, new: bytes) -> tuple[list[int], list[int]]:
 
 
 def pack_leaf(leaf: Leaf) -> bytes:
-    """Packs a frozen and hashed leaf: head, block, digests of its present pages, digest of the leaf."""
+    """Encodes a frozen, hashed leaf as a header, its block of entries, its page digests and its own digest."""
     digest = leaf.digest
     if digest is None:
-        invariant(False, "a leaf is hashed before it is stored")
+        invariant(False, "a leaf must be hashed before it is stored")
         digest = b""
     slots = leaf.slots
     present_slots = slots[slots != 0]
@@ -209,8 +209,8 @@ def pack_leaf(leaf: Leaf) -> bytes:
     if len(encoded_block) >= len(block):
         codec = RAW_BLOCK
         encoded_block = block
-    head = LEAF_HEAD.pack(leaf.heap.page_size.bit_length() - 1, codec, len(present_slots), len(encoded_block))
-    return b"".join((head, encoded_block, leaf.heap.digests.take(present_slots, 0).tobytes(), digest))
+    header = LEAF_HEADER.pack(leaf.heap.page_size.bit_length() - 1, codec, len(present_slots), len(encoded_block))
+    return b"".join((header, encoded_block, leaf.heap.digests.take(present_slots, 0).tobytes(), digest))
 
 
 class StoredLeaf(msgspec.Struct, frozen=True):
@@ -226,9 +226,9 @@ class StoredLeaf(msgspec.Struct, frozen=True):
 def unpack_leaf(raw: memoryview, path: str) -> StoredLeaf:
     """Inverse of `pack_leaf`. Raises Corrupt."""
     try:
-        page_shift, codec, count, block_bytes = LEAF_HEAD.unpack_from(raw)
-        digests_offset = LEAF_HEAD.size + block_bytes
-        encoded_block = raw[LEAF_HEAD.size : digests_offset]
+        page_shift, codec, count, block_bytes = LEAF_HEADER.unpack_from(raw)
+        digests_offset = LEAF_HEADER.size + block_bytes
+        encoded_block = raw[LEAF_HEADER.size : digests_offset]
         block = (
             bytes(encoded_block)
             if codec == RAW_BLOCK
@@ -246,7 +246,7 @@ def unpack_leaf(raw: memoryview, path: str) -> StoredLeaf:
 
 
 def adopt_leaf(heap: Heap, stored_leaf: StoredLeaf, leaf_id: int) -> Leaf:
-    """Makes the leaf in memory, with references to its slots. Their pages count as unverified."""
+    """Creates the leaf in memory, with references to its slots. Their pages count as unverified."""
     leaf = Leaf.adopt(heap, stored_leaf.block)
     leaf.digest = stored_leaf.digest
     leaf.stored_id = leaf_id

@@ -52,7 +52,7 @@ class ScrubReport:
     pages: int = 0
     page_bytes: int = 0
     pages_unhashed: int = 0
-    pages_rotten: int = 0
+    pages_rotten: int = 0  # the number of corrupt pages
     journal_segments: int = 0
     journal_frames: int = 0
     journal_bytes: int = 0
@@ -60,7 +60,7 @@ class ScrubReport:
     undo_bytes: int = 0
     rows: int = 0
     row_bytes: int = 0
-    damages: list[Corrupt] = field(default_factory=list)  # excludes corrupt pages, which are repaired automatically
+    damages: list[Corrupt] = field(default_factory=list)  # all corruption except that of pages, which are repaired
 
     @property
     def nbytes(self) -> int:
@@ -102,7 +102,7 @@ def _heap_step(heap: Heap, slots: U32, report: ScrubReport) -> ScrubStep:
     slots = slots[(heap.refs[slots] > 0) & ((heap.flags[slots] & HASHED) != 0)]
     heap.retain(slots)  # neither freed nor written while they are read
 
-    def drop() -> None:
+    def release_slots() -> None:
         for slot in slots.tolist():
             heap.drop(slot)
 
@@ -110,9 +110,9 @@ def _heap_step(heap: Heap, slots: U32, report: ScrubReport) -> ScrubStep:
         report.pages += len(slots)
         report.page_bytes += len(slots) * heap.page_size
         report.pages_rotten += sum(not heap.reread(slot) for slot in suspect_slots)
-        drop()
+        release_slots()
 
-    return ScrubStep(partial(_find_corrupt_slots, heap, slots), finish, drop)
+    return ScrubStep(partial(_find_corrupt_slots, heap, slots), finish, release_slots)
 
 
 def _find_corrupt_slots(heap: Heap, slots: U32) -> list[int]:
@@ -161,8 +161,8 @@ def _verify_next_frames(verifier: SegmentVerifier) -> int | Corrupt:
 
 # ---------------------------------------------------------------- undo log
 
-_RecordRef = tuple[int, int, int]  # blob number, position in the undo log, size in bytes
-_RecordLocation = tuple[File, int, int]  # file, offset, salt
+_RecordRef = tuple[int, int, int]  # blob number (node/undo/window.py), position in the undo log, size in bytes
+_RecordLocation = tuple[File, int, int]  # file, offset, and the salt that seeds the frame's checksum
 
 
 def undo_steps(
@@ -241,7 +241,7 @@ def _is_readable(record: _RecordRef, location: _RecordLocation | None) -> bool:
 
 
 def row_steps(checkpointer: Checkpointer, report: ScrubReport, on_corrupt: Callable[[Corrupt], None]) -> Steps:
-    """Checks every row of the checkpoint, and that all leaves in the ledger are stored."""
+    """Checks every row of the checkpoint, and that all leaves in its in-memory index (the ledger) are stored."""
     store = checkpointer.storage.store
     initial_leaf_ids = set(checkpointer.storage.ledger.leaf_refs)
     ledger = checkpointer.storage.ledger

@@ -142,7 +142,7 @@ class CheckpointStore:
 
     @property
     def _page_bytes(self) -> int:
-        """Page size of LMDB: that of the kernel on the machine that made the file."""
+        """LMDB's page size, which is the kernel's page size on the machine that created the file."""
         return int(self._env.stat()["psize"])
 
     @property
@@ -228,9 +228,7 @@ class CheckpointStore:
             yield from txn.cursor(db=self._tables[table])
 
     def rows_after(self, table: str, key: bytes | None, bytes_max: int) -> list[tuple[bytes, bytes]]:
-        """Returns the rows after `key`, or from the start if it is None, until they reach `bytes_max`. Raises
-        Corrupt.
-        """
+        """Returns about `bytes_max` of rows after `key`, or from the start if it is None. Raises Corrupt."""
         rows: list[tuple[bytes, bytes]] = []
         nbytes = 0
         with self._read_transaction(table) as txn:

@@ -19,7 +19,7 @@ from lastgood_server.node.checkpoint.recovery import (
     HEAP_DIRECTORY,
     JOURNAL_DIRECTORY,
     UNDO_DIRECTORY,
-    read_head,
+    read_header,
 )
 from lastgood_server.node.checkpoint.rows import (
     LEAF,
@@ -62,11 +62,11 @@ class VerifyReport(ScrubReport):
     """The result of an offline check. The data is intact if `damages` is empty; a torn journal tail is not an error."""
 
     checkpoint_index: int = 0
-    torn: TornTail | None = None
+    torn: TornTail | None = None  # an incomplete write at the end of the journal
     leaves: int = 0
     spaces: int = 0
     snapshots: int = 0
-    roots: int = 0
+    roots: int = 0  # the number of snapshot content digests that were verified
     archive_bytes: int = 0  # set by the caller, from node/archive/offline.py
 
 
@@ -109,10 +109,10 @@ class _Verifier:
         return report
 
     def _verify_checkpoint(self, store: CheckpointStore) -> None:
-        head = read_head(store)
-        if head is None:
+        header = read_header(store)
+        if header is None:
             return
-        self.report.checkpoint_index = head.index
+        self.report.checkpoint_index = header.index
         self.report.rows += 1
         for key, value in self._intact_rows(LEAF):
             self._run_check(self._verify_leaf, store.path, key, value)
@@ -152,9 +152,9 @@ class _Verifier:
             self.report.damages.append(Corrupt(path, 0, "a row of the checkpoint", str(error)))
 
     @staticmethod
-    def _make_decode_check(kind: Any) -> Callable[[str, bytes, memoryview], None]:
+    def _make_decode_check(row_type: Any) -> Callable[[str, bytes, memoryview], None]:
         def check(path: str, _key: bytes, value: memoryview) -> None:
-            decode(value, kind, path)
+            decode(value, row_type, path)
 
         return check
 
@@ -213,14 +213,14 @@ class _Verifier:
         self._verify_page_table(path, row.leaves, row.meta.page_size)
 
     def _verify_packed_space(self, path: str, space: StoredPacked) -> None:
-        """Checks a packed space: its fields must be consistent, and its pages match their digests."""
+        """Checks the fields and page digests of a space that is stored as a single row (node/state/packed.py)."""
         snapshots = check_packed(space, path)
         self.report.spaces += 1
         self.report.snapshots += len(snapshots)
         for meta, leaf_digests in snapshots:
             self._verify_root(path, space.page_size, meta, leaf_digests)
         slots = np.frombuffer(space.slots, np.uint32)
-        digests = np.frombuffer(space.pages, np.uint8).reshape(-1, DIGEST_BYTES)
+        digests = np.frombuffer(space.page_digests, np.uint8).reshape(-1, DIGEST_BYTES)
         self._verify_pages(space.page_size, slots[slots != 0], digests[slots != 0])
 
     def _verify_snapshot(self, path: str, key: bytes, value: memoryview) -> None:
@@ -278,7 +278,7 @@ class _Verifier:
         log = UndoLog.open(self.disk, directory, UndoConfig())
         book = UndoBook(log, StateLimits())
         book.blobs = blobs
-        for step in undo_steps(lambda: book, log, self.report, lambda _blob, _damage: None):
+        for step in undo_steps(lambda: book, log, self.report, lambda _blob, _error: None):
             if step is not None:
                 step.finish(step.read_data())
         log.close()
@@ -297,18 +297,18 @@ def inspect_journal(disk: Disk, directory: str) -> VerifyReport:
         _open_segment(disk, f"{directory}/{name}", report) for name in names
     ]
     expected_id: int | None = None
-    for position, (file, head) in enumerate(segments):
+    for position, (file, header) in enumerate(segments):
         segment_id = int(names[position][: -len(SUFFIX)], 16)
         if expected_id is not None and segment_id != expected_id:
             path = f"{directory}/{expected_id:016x}{SUFFIX}"
             report.damages.append(Corrupt(path, 0, "a segment", "no file"))
         expected_id = segment_id + 1
-        if head is not None:
+        if header is not None:
             is_last = position == len(segments) - 1
-            next_head = None
+            next_header = None
             if not is_last:
-                _, next_head = segments[position + 1]
-            _verify_segment(file, head, next_head, is_last=is_last, report=report)
+                _, next_header = segments[position + 1]
+            _verify_segment(file, header, next_header, is_last=is_last, report=report)
         file.close()
     return report
 
@@ -317,19 +317,19 @@ def _open_segment(disk: Disk, path: str, report: VerifyReport) -> tuple[File, Se
     report.journal_segments += 1
     file = disk.open(path)
     try:
-        head = unpack_segment_head(file.pread(HEADER_READ_BYTES, 0), path, Purpose.JOURNAL)
-        require_full_length(file, head)
-        return file, head
+        header = unpack_segment_head(file.pread(HEADER_READ_BYTES, 0), path, Purpose.JOURNAL)
+        require_full_length(file, header)
+        return file, header
     except Corrupt as error:
         report.damages.append(error)
         return file, None
 
 
 def _verify_segment(
-    file: File, head: SegmentHead, next_head: SegmentHead | None, *, is_last: bool, report: VerifyReport
+    file: File, header: SegmentHead, next_header: SegmentHead | None, *, is_last: bool, report: VerifyReport
 ) -> None:
     """Verifies all frames of a segment. After a corrupt frame, it continues at the next intact one."""
-    scan = SegmentScan(file, head)
+    scan = SegmentScan(file, header)
     while True:
         for frame in scan:
             report.journal_frames += 1
@@ -340,7 +340,7 @@ def _verify_segment(
                 return
             except Corrupt as error:
                 report.damages.append(error)
-        elif next_head is None or scan.next_seq < next_head.first_seq:
+        elif next_header is None or scan.next_seq < next_header.first_seq:
             report.damages.append(_diagnose_frame(scan))
         else:
             return
@@ -351,7 +351,7 @@ def _verify_segment(
 def _diagnose_frame(scan: SegmentScan) -> Corrupt:
     """Returns the error for the frame at which the scan has stopped."""
     try:
-        read_payload(scan.bytes[scan.end :], scan.path, scan.end, scan.head.salt)
+        read_payload(scan.bytes[scan.end :], scan.path, scan.end, scan.header.salt)
     except Corrupt as error:
         return error
     return Corrupt(scan.path, scan.end, f"frame {scan.next_seq}", "a frame with another number")
@@ -359,13 +359,13 @@ def _diagnose_frame(scan: SegmentScan) -> Corrupt:
 
 def _skip_to_intact_frame(scan: SegmentScan) -> bool:
     """Advances the scan past a corrupt frame. Returns False if no intact frame follows."""
-    for offset, head in scan.heads_from(scan.end + 1):
+    for offset, header in scan.headers_from(scan.end + 1):
         try:
-            read_payload(scan.bytes[offset:], scan.path, offset, scan.head.salt)
+            read_payload(scan.bytes[offset:], scan.path, offset, scan.header.salt)
         except Corrupt:
             continue
-        if head.seq > scan.next_seq:
+        if header.seq > scan.next_seq:
             scan.end = offset
-            scan.next_seq = head.seq
+            scan.next_seq = header.seq
             return True
     return False

@@ -6,13 +6,14 @@ from typing import Final
 
 import msgspec
 
-RING_MAX: Final = 65_536  # The largest number of snapshots that a policy can retain in one ring.
+RING_MAX: Final = 65_536  # The largest number of snapshots of one kind (a *ring*) that a policy can retain.
 # Changes are ordered by the key `index << POSITION_BITS | position`: the Raft index of the log entry, then the position
 # of the operation within that entry. Undo records store these keys, so the width is part of the storage format.
 POSITION_BITS: Final = 12
 
 HOUR_MS = 3_600_000
-# Puts are too frequent for `key_ttl_ms`: a few hundred per second would fill the table of idempotency keys.
+# The lifetime of the idempotency keys that nodes derive for saves. With `key_ttl_ms`, a few hundred saves per second
+# would fill the table.
 PUT_KEY_TTL_MS: Final = 300_000
 SPACES_MAX_FIRST = 100_000  # The default below level PACKED_SPACES.
 SPACES_MAX = 10_000_000  # The default from that level on.
@@ -30,7 +31,7 @@ class StateLimits(msgspec.Struct, frozen=True):
     session_idle_ms: int = HOUR_MS
     stage_bytes_max: int = 256 << 20  # The total size of the staged parts of all transactions.
     stage_ttl_ms: int = 600_000
-    events_max: int = 10_000  # The capacity of each of the two event rings.
+    events_max: int = 10_000  # Retained snapshot events, and separately all other events.
     spaces_max: int = SPACES_MAX_FIRST
     chain_max: int = 64  # A longer chain of incremental snapshots makes a new baseline due.
     tx_bytes_max: int = 64 << 20

@@ -19,7 +19,7 @@ DIGEST_BYTES: Final = 16
 LEAF_PAGES: Final = 256
 CHUNK_BYTES: Final = 1024  # the size of a BLAKE3 chunk
 CHUNKED_UPDATE_BYTES_MAX: Final = 8 << 10
-_ROOT_HEAD: Final = Layout(">QQ")  # page_size, size
+_ROOT_HEADER: Final = Layout(">QQ")  # page_size, size
 _ROOT_LEAF: Final = Layout(">Q16s")  # leaf_no, leaf digest
 
 
@@ -102,7 +102,7 @@ def zero_leaf_digest(page_size: int) -> bytes:
 
 
 def leaf_metadata_digest(versions: Buffer, marks: Buffer, present: Buffer) -> bytes:
-    """Returns the digest of a leaf's per-page metadata, which audits compare in addition to the page contents."""
+    """Returns the digest of a leaf's per-page metadata (see page_table.py), which audits also compare."""
     hasher = blake3(versions)
     hasher.update(marks)
     hasher.update(present)
@@ -114,7 +114,7 @@ def root_digest(page_size: int, size: int, leaves: Iterable[tuple[int, bytes]]) 
     zero_digest = zero_leaf_digest(page_size)
     pack = _ROOT_LEAF.pack
     body = b"".join(pack(leaf_no, digest) for leaf_no, digest in leaves if digest != zero_digest)
-    return _hash_root((_ROOT_HEAD.pack(page_size, size), body))
+    return _hash_root((_ROOT_HEADER.pack(page_size, size), body))
 
 
 def root_of_digests(digests: bytes, page_size: int, size: int) -> bytes:

@@ -4,7 +4,7 @@ Equal states have equal digests, regardless of the node, process or checkpoint f
 
 - all counters;
 - the metadata of each space, and the bounds of its undo window;
-- the content, version and mark of every page, including the pages of snapshots;
+- the content, version and dirty-tracking mark (node/pages/page_table.py) of every page, including those of snapshots;
 - the number, but not the content, of sessions, idempotency keys and staged transactions.
 
 While the entry is applied, references to the state are collected into an `AuditView`. A worker thread then hashes the
@@ -30,16 +30,16 @@ from lastgood_server.node.pages.heap import CorruptSlot
 from lastgood_server.node.pages.page_table import MARKS_OFFSET, SLOTS_OFFSET, Leaf, Leaves
 from lastgood_server.node.state.image import SpaceImage, StateMeta, canonical_meta
 from lastgood_server.node.state.packed import AnyImage, Packed
-from lastgood_server.node.state.packed_digests import packed_digest, small_digest
+from lastgood_server.node.state.packed_digests import packed_digest, small_space_digest
 from lastgood_server.node.state.roots import Task, hash_leaf
 from lastgood_server.wal.checks import Corrupt
 
-_STATE: Final = blake3(derive_key_context="lastgood v1 audit")
-_SPACE: Final = blake3(derive_key_context="lastgood v1 audit space")
-_TABLE: Final = blake3(derive_key_context="lastgood v1 audit table")
+_STATE_HASHER: Final = blake3(derive_key_context="lastgood v1 audit")
+_SPACE_HASHER: Final = blake3(derive_key_context="lastgood v1 audit space")
+_TABLE_HASHER: Final = blake3(derive_key_context="lastgood v1 audit table")
 _encode: Final = msgspec.msgpack.Encoder(order="sorted").encode
-SPACES_PER_SLICE: Final = 64
-WAITING_MAX: Final = 2  # queued audits; this node skips any further ones
+SPACES_PER_SLICE: Final = 64  # spaces that `Freezer.audit_slices` collects before it yields to the event loop
+QUEUED_AUDITS_MAX: Final = 2  # queued audits; this node skips any further ones
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,7 +85,7 @@ class Auditor:
     @property
     def is_backlogged(self) -> bool:
         """Whether the queue is full, so that the next audit must be skipped."""
-        return len(self._queued_views) >= WAITING_MAX
+        return len(self._queued_views) >= QUEUED_AUDITS_MAX
 
     def enqueue(self, view: AuditView) -> None:
         """Queues an audit, whose result is later passed to `on_digest`. It must be called on the apply thread."""
@@ -101,7 +101,7 @@ class Auditor:
         try:
             digest = self._hash_state(view)
         except (CorruptSlot, LocalCorruption, Corrupt, OSError):
-            # The scrub and the repair report the corruption.
+            # A page or file of this node is unreadable. The scrub and the automatic page repair report that.
             digest = None
             self._has_all_digests = False
         index = view.index
@@ -127,8 +127,8 @@ class Auditor:
         self._space_digests.update(
             {uid: self._hash_space(uid, image, level) for uid, image in view.spaces.items()}, view.removed_uids
         )
-        hasher = _STATE.copy()
-        hasher.update(_encode((msgspec.structs.replace(view.meta, blob_no=0), view.counts)))  # blobs are local
+        hasher = _STATE_HASHER.copy()
+        hasher.update(_encode((msgspec.structs.replace(view.meta, blob_no=0), view.counts)))  # local to a node
         self._space_digests.feed(hasher)
         return hasher.digest(DIGEST_BYTES)
 
@@ -145,41 +145,41 @@ def space_digest(image: AnyImage, level: int, snapshot_digests: dict[int, bytes]
     """Returns the digest of one space, which does not depend on whether it is packed. Raises CorruptSlot.
 
     `snapshot_digests` caches the digests of the snapshots' page tables. Missing ones are added, unless the space is
-    small.
+    small enough to be packed (node/state/packed.py).
     """
     if isinstance(image, Packed):
         return packed_digest(image)
-    digest_if_packed = small_digest(image) if level >= PACKED_SPACES else None
+    digest_if_packed = small_space_digest(image) if level >= PACKED_SPACES else None
     if digest_if_packed is not None:
         snapshot_digests.clear()
         return digest_if_packed
-    hasher = _SPACE.copy()
+    hasher = _SPACE_HASHER.copy()
     window_bounds = image.window.first_lvc, image.window.count
     hasher.update(_encode((*canonical_meta(image.meta), window_bounds)) + table_digest(image.leaves))
     for snapshot in image.snapshots:
         snapshot_id = snapshot.meta.facts.id
         if snapshot_id not in snapshot_digests:
             snapshot_digests[snapshot_id] = table_digest(snapshot.leaves)
-        # The root is derived, and one node may know it earlier than another.
+        # The root (the digest of the snapshot's content) is omitted, because nodes compute it at different times.
         hasher.update(_encode(msgspec.structs.replace(snapshot.meta, root=None)) + snapshot_digests[snapshot_id])
     return hasher.digest(DIGEST_BYTES)
 
 
 def table_digest(leaves: Leaves) -> bytes:
     """Hashes the content, version and mark of every page in a frozen page table. Raises CorruptSlot."""
-    hasher = _TABLE.copy()
+    hasher = _TABLE_HASHER.copy()
     for number in sorted(leaves):
         leaf = leaves[number]
-        hasher.update(number.to_bytes(8, "big") + hash_leaf(leaf.heap, leaf) + _facts_digest(leaf))
+        hasher.update(number.to_bytes(8, "big") + hash_leaf(leaf.heap, leaf) + _metadata_digest(leaf))
     return hasher.digest(DIGEST_BYTES)
 
 
-def _facts_digest(leaf: Leaf) -> bytes:
+def _metadata_digest(leaf: Leaf) -> bytes:
     """Returns the digest of the versions, marks and presence of a frozen leaf's pages, and caches it in the leaf."""
-    digest = leaf.facts_digest
+    digest = leaf.metadata_digest
     if digest is None:
         block = leaf.block
-        digest = leaf.facts_digest = leaf_metadata_digest(
+        digest = leaf.metadata_digest = leaf_metadata_digest(
             block[:SLOTS_OFFSET], block[MARKS_OFFSET:], (leaf.slots != 0).tobytes()
         )
     return digest

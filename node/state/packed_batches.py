@@ -1,4 +1,7 @@
-"""Handles large collections of packed spaces without unpacking them, for recovery and snapshot transfers."""
+"""Handles large collections of packed spaces without unpacking them, for recovery and snapshot transfers.
+
+A packed space is a small space that is encoded as one row of bytes. packed.py describes the sections of such a row.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,7 @@ import numpy.typing as npt
 from lastgood_server.node.pages.heap import U32
 from lastgood_server.node.state.image import SpaceImage
 from lastgood_server.node.state.packed import (
-    LASTING_HEADER,
+    COLD_HEADER,
     LEAF,
     ROW,
     SLOT_BYTES,
@@ -23,7 +26,7 @@ from lastgood_server.node.state.packed import (
     Row,
     unpack,
 )
-from lastgood_server.node.undo.window import ENTRIES, ENTRY, WEIGHTS, UndoEntry
+from lastgood_server.node.undo.window import ENTRY, ENTRY_DTYPE, WEIGHT_DTYPE, UndoEntry
 from lastgood_server.wal.checks import Corrupt
 
 ROWS_PER_BATCH: Final = 16_384  # rows processed by one NumPy step
@@ -45,24 +48,25 @@ class PackedRowBatch:
     element per row.
     """
 
-    def __init__(self, raws: Sequence[bytes], path: str = "", sum_bytes: int = 0) -> None:
-        """`sum_bytes` is the length of the checksum at the end of each row. Raises Corrupt."""
-        sizes = np.fromiter(map(len, raws), np.int64, len(raws))
-        if (sizes < ROW.size + sum_bytes).any():
+    def __init__(self, encoded_rows: Sequence[bytes], path: str = "", checksum_bytes: int = 0) -> None:
+        """`checksum_bytes` is the length of the checksum at the end of each row. Raises Corrupt."""
+        sizes = np.fromiter(map(len, encoded_rows), np.int64, len(encoded_rows))
+        if (sizes < ROW.size + checksum_bytes).any():
             raise Corrupt(path, 0, "packed spaces", "one without a head")
-        self.ends = np.cumsum(sizes) - sum_bytes
-        self.starts = self.ends + sum_bytes - sizes
-        self._buffer = np.frombuffer(b"".join(raws), np.uint8)
+        self.ends = np.cumsum(sizes) - checksum_bytes
+        self.starts = self.ends + checksum_bytes - sizes
+        self._buffer = np.frombuffer(b"".join(encoded_rows), np.uint8)
+        # The fixed fields of each row, as a structured array with the field names of `Row`.
         self.fixed = self.gather(self.starts, ROW.size).view(_ROW_DTYPE).ravel()
-        live_slot_count = self.column("live")
-        self.other_slot_count = self.column("taken") + self.column("retained")
+        live_slot_count = self.column("live_slot_count")
+        self.other_slot_count = self.column("snapshot_slot_count") + self.column("retained_slot_count")
         self.slot_counts = live_slot_count + self.other_slot_count  # total number of slots
         live_slots_offset = (
             self.starts + ROW.size + LEAF.size * self.column("leaves") + VERSION_AND_MARK_BYTES * live_slot_count
         )
         self.records_offset = live_slots_offset + SLOT_BYTES * live_slot_count
-        self.lasting_offset = self.records_offset + ENTRY.size * self.column("records")
-        self.other_slots_offset = self.lasting_offset + self.column("lasting_bytes")
+        self.cold_offset = self.records_offset + ENTRY.size * self.column("records")
+        self.other_slots_offset = self.cold_offset + self.column("cold_bytes")
         # Each row has two runs of slots: those of the live state, and those of snapshots and undo records.
         self._slot_run_offsets = np.stack((live_slots_offset, self.other_slots_offset), 1)
         self._slot_run_counts = np.stack((live_slot_count, self.other_slot_count), 1)
@@ -80,9 +84,7 @@ class PackedRowBatch:
     def item_offsets(
         self, starts: npt.NDArray[np.int64], counts: npt.NDArray[np.int64], size: int
     ) -> npt.NDArray[np.int64]:
-        """Returns the offset of every item, where `counts[i]` consecutive items of `size` bytes begin at
-        `starts[i]`.
-        """
+        """Returns the offset of every item, where `counts[i]` adjacent items of `size` bytes begin at `starts[i]`."""
         preceding_counts = np.cumsum(counts) - counts
         return np.repeat(starts - size * preceding_counts, counts) + size * np.arange(int(counts.sum()))
 
@@ -101,19 +103,21 @@ class PackedRowBatch:
 
     def record_column(self, field: str) -> npt.NDArray[Any]:
         """Returns one field of `UndoEntry` for all undo records."""
-        return self.gather(self._record_field_offsets(field), ENTRIES[field].itemsize).view(ENTRIES[field]).ravel()
+        return (
+            self.gather(self._record_field_offsets(field), ENTRY_DTYPE[field].itemsize).view(ENTRY_DTYPE[field]).ravel()
+        )
 
     def _record_field_offsets(self, field: str) -> npt.NDArray[np.int64]:
         field_offset = Layout(ENTRY.format[: 1 + UndoEntry._fields.index(field)]).size
         return self.item_offsets(self.records_offset + field_offset, self.column("records"), ENTRY.size)
 
-    def relocated(self, slots: npt.ArrayLike, blobs: npt.ArrayLike, offsets: npt.ArrayLike) -> list[bytes]:
+    def relocated(self, slots: npt.ArrayLike, blob_numbers: npt.ArrayLike, offsets: npt.ArrayLike) -> list[bytes]:
         """Returns copies of the rows in which the slots and the locations of the undo records are replaced."""
         buffer = self._buffer.copy()
         for field_offsets, dtype, values in (
             (self._slot_offsets(), np.dtype("<u4"), slots),
-            (self._record_field_offsets("blob"), ENTRIES["blob"], blobs),
-            (self._record_field_offsets("offset"), ENTRIES["offset"], offsets),
+            (self._record_field_offsets("blob"), ENTRY_DTYPE["blob"], blob_numbers),
+            (self._record_field_offsets("offset"), ENTRY_DTYPE["offset"], offsets),
         ):
             # With a stride of one byte, element N of the view is the value at byte offset N.
             unaligned_view: npt.NDArray[Any] = np.ndarray(len(buffer) - dtype.itemsize + 1, dtype, buffer, strides=(1,))
@@ -122,9 +126,9 @@ class PackedRowBatch:
         return [raw[start:end] for start, end in zip(self.starts.tolist(), self.ends.tolist(), strict=True)]
 
     def names(self) -> list[str]:
-        sizes = self._buffer[self.lasting_offset].astype(np.int64)
+        sizes = self._buffer[self.cold_offset].astype(np.int64)
         # Each name is read with one extra byte, which is then overwritten with a separator.
-        name_bytes = self.gather_items(self.lasting_offset + LASTING_HEADER.size, sizes + 1, 1).ravel()
+        name_bytes = self.gather_items(self.cold_offset + COLD_HEADER.size, sizes + 1, 1).ravel()
         name_bytes[np.cumsum(sizes + 1) - 1] = 0
         return name_bytes.tobytes().decode().split("\0")[:-1]
 
@@ -136,40 +140,40 @@ class RecoverySummary:
         self.uids: list[int] = []
         self.names: list[str] = []  # in the order of `uids`
         self.special_uids: list[int] = []  # spaces that have timers or were ever deleted
-        self.retaining: list[int] = []  # uids of the spaces whose undo records retain pages
-        self.snapshots = 0
+        self.page_retaining_uids: list[int] = []  # uids of the spaces whose undo records retain pages
+        self.snapshot_count = 0
         self.page_bytes = 0
-        self._weights: list[npt.NDArray[np.void]] = []
-        self._blobs: list[npt.NDArray[np.uint64]] = []
-        self._lengths: list[npt.NDArray[np.uint32]] = []
+        self._window_weights: list[npt.NDArray[np.void]] = []
+        self._blob_numbers: list[npt.NDArray[np.uint64]] = []
+        self._record_lengths: list[npt.NDArray[np.uint32]] = []
 
     def add(self, uids: list[int], rows: PackedRowBatch) -> None:
         """Adds the rows of further spaces."""
-        fixed = rows.fixed
+        fixed_fields = rows.fixed
         self.uids += uids
         self.names += rows.names()
-        self.special_uids += fixed["uid"][fixed["is_special"] != 0].tolist()
-        self.retaining += fixed["uid"][fixed["retains"] != 0].tolist()
-        self.snapshots += int(rows.column("snapshots").sum())
+        self.special_uids += fixed_fields["uid"][fixed_fields["is_special"] != 0].tolist()
+        self.page_retaining_uids += fixed_fields["uid"][fixed_fields["retains"] != 0].tolist()
+        self.snapshot_count += int(rows.column("snapshots").sum())
         self.page_bytes += int((rows.slot_counts << rows.column("page_shift")).sum())
-        self._weights.append(fixed[list(WEIGHTS.names or ())].astype(WEIGHTS))
-        self._blobs.append(rows.record_column("blob"))
-        self._lengths.append(rows.record_column("length"))
+        self._window_weights.append(fixed_fields[list(WEIGHT_DTYPE.names or ())].astype(WEIGHT_DTYPE))
+        self._blob_numbers.append(rows.record_column("blob"))
+        self._record_lengths.append(rows.record_column("length"))
 
     @property
-    def weights(self) -> npt.NDArray[np.void]:
-        """The size of each space's undo window, as an array of `WEIGHTS`."""
-        return np.concatenate([np.empty(0, WEIGHTS), *self._weights])
+    def window_weights(self) -> npt.NDArray[np.void]:
+        """The size of each space's undo window, as an array of `WEIGHT_DTYPE`."""
+        return np.concatenate([np.empty(0, WEIGHT_DTYPE), *self._window_weights])
 
     @property
-    def blobs(self) -> npt.NDArray[np.uint64]:
-        """Blob numbers of all undo records."""
-        return np.concatenate([np.empty(0, np.uint64), *self._blobs])
+    def blob_numbers(self) -> npt.NDArray[np.uint64]:
+        """For each undo record, the number of the blob (node/undo/window.py) that contains it."""
+        return np.concatenate([np.empty(0, np.uint64), *self._blob_numbers])
 
     @property
-    def lengths(self) -> npt.NDArray[np.uint32]:
-        """The lengths of all undo records, in the order of `blobs`."""
-        return np.concatenate([np.empty(0, np.uint32), *self._lengths])
+    def record_lengths(self) -> npt.NDArray[np.uint32]:
+        """The lengths of all undo records, in the order of `blob_numbers`."""
+        return np.concatenate([np.empty(0, np.uint32), *self._record_lengths])
 
 
 def summarize(images: Mapping[int, AnyImage]) -> RecoverySummary:

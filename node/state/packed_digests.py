@@ -1,4 +1,4 @@
-"""Computes the digest of a small space, which is the same whether or not the space is currently packed."""
+"""Computes the digest of a small space, which is the same whether or not the space is packed (see packed.py)."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from lastgood_server.node.pages.digest import make_domain_hasher
 from lastgood_server.node.pages.heap import Heap
 from lastgood_server.node.state.image import SpaceImage
 from lastgood_server.node.state.packed import (
-    HEAD,
+    HEADER,
     ROW,
     SLOT_BYTES,
     Packed,
@@ -29,16 +29,18 @@ def packed_digest(packed: Packed) -> bytes:
         raw = packed.raw
         row = Row(*ROW.unpack_from(raw))
         live_slots_start = slots_offset(row)
-        live_slots_stop = live_slots_start + SLOT_BYTES * row.live
-        lasting_start = live_slots_stop + ENTRY.size * row.records
-        lasting_stop = lasting_start + row.lasting_bytes
-        metadata = raw[HEAD.size : live_slots_start] + raw[lasting_start:lasting_stop]
-        slots = raw[live_slots_start:live_slots_stop] + raw[lasting_stop : lasting_stop + SLOT_BYTES * row.taken]
+        live_slots_stop = live_slots_start + SLOT_BYTES * row.live_slot_count
+        cold_start = live_slots_stop + ENTRY.size * row.records
+        cold_stop = cold_start + row.cold_bytes
+        metadata = raw[HEADER.size : live_slots_start] + raw[cold_start:cold_stop]
+        slots = (
+            raw[live_slots_start:live_slots_stop] + raw[cold_stop : cold_stop + SLOT_BYTES * row.snapshot_slot_count]
+        )
         digest = packed.digest = _digest_of(packed.heap, metadata, slots)
     return digest
 
 
-def small_digest(image: SpaceImage) -> bytes | None:
+def small_space_digest(image: SpaceImage) -> bytes | None:
     """Returns the digest that a space would have if it were packed; None if it is too large."""
     slots: list[bytes] = []
     meta = image.meta

@@ -1,4 +1,4 @@
-"""Adds and removes the snapshots of a packed space without unpacking their page tables."""
+"""Adds and removes the snapshots of a packed space (see packed.py) without unpacking their page tables."""
 
 from __future__ import annotations
 
@@ -9,17 +9,17 @@ import msgspec
 
 from lastgood_server.node.state.image import SnapshotMeta
 from lastgood_server.node.state.packed import (
-    LASTING_HEADER,
+    COLD_HEADER,
     PLAIN,
     SLOT_BYTES,
     VERSION_BYTES_PER_SLOT_BYTE,
-    LastingFields,
-    LastingWithRollbacks,
+    ColdFields,
+    ColdFieldsWithRollbacks,
     Packed,
     PackedTable,
     Row,
     Trailer,
-    decode_lasting,
+    decode_cold_fields,
     decode_trailer,
     has_timers_or_deletions,
     live_table_of,
@@ -34,51 +34,51 @@ _encode: Final = msgspec.msgpack.Encoder().encode
 class PackedSnapshots:
     """Edits the list of snapshots in a row, while their page tables stay packed.
 
-    `tail` holds the row's bytes from the lasting section on. No undo record of the row may retain pages.
+    `tail` holds the row's bytes from the cold section on. No undo record of the row may retain pages.
     """
 
     def __init__(self, row: Row, tail: bytes) -> None:
         self._tail = tail
         name_bytes = tail[0]
         policy_bytes = tail[1]
-        self._name_stop = LASTING_HEADER.size + name_bytes
+        self._name_stop = COLD_HEADER.size + name_bytes
         self._policy_stop = self._name_stop + policy_bytes
-        self._lasting = lasting = decode_lasting(tail[self._policy_stop : stamp_offset(row)])
-        roots = decode_trailer(tail[row.lasting_bytes + SLOT_BYTES * row.taken :]).roots
+        self._cold_fields = cold_fields = decode_cold_fields(tail[self._policy_stop : stamp_offset(row)])
+        roots = decode_trailer(tail[row.cold_bytes + SLOT_BYTES * row.snapshot_slot_count :]).roots
         # Snapshot ID -> (metadata, page table, slots, root).
         self._existing_snapshots: dict[int, tuple[SnapshotMeta, PackedTable, bytes, bytes | None]] = {}
-        self.leaves = 0  # an upper bound on what the snapshots count against LEAVES_MAX
-        slots_stop = row.lasting_bytes
-        for meta, table, root in zip_longest(lasting.snapshots, lasting.tables, roots):
+        self.leaf_count = 0  # an upper bound on what the snapshots count against LEAVES_MAX
+        slots_stop = row.cold_bytes
+        for meta, table, root in zip_longest(cold_fields.snapshots, cold_fields.tables, roots):
             slots_start = slots_stop
             for _, versions_and_marks in table:
                 slots_stop += len(versions_and_marks) // VERSION_BYTES_PER_SLOT_BYTE
             self._existing_snapshots[meta.facts.id] = meta, table, tail[slots_start:slots_stop], root
-            self.leaves += len(table) or 1
+            self.leaf_count += len(table) or 1
 
     def fill(self, space: SpaceState) -> None:
         """Sets the attributes that a partly unpacked space needs to manage snapshots. The snapshots have no leaves."""
-        lasting = self._lasting
-        space.name = self._tail[LASTING_HEADER.size : self._name_stop].decode()
+        cold_fields = self._cold_fields
+        space.name = self._tail[COLD_HEADER.size : self._name_stop].decode()
         space.before = None
-        space.snapshot_seq = lasting.snapshot_seq
-        space.snapshot_lvc = lasting.snapshot_lvc
-        space.removed = lasting.removed
-        space.taken = lasting.taken
-        space.gone = lasting.gone
-        space.away = lasting.away
+        space.snapshot_seq = cold_fields.snapshot_seq
+        space.snapshot_lvc = cold_fields.snapshot_lvc
+        space.removed = cold_fields.removed
+        space.taken = cold_fields.taken
+        space.gone = cold_fields.gone
+        space.away = cold_fields.away
         space.snapshots = {}
         space.labels = {}
         space.snapshot_ids_by_ring = {}
         space.pinned = 0
-        for meta in lasting.snapshots:
+        for meta in cold_fields.snapshots:
             space.add_snapshot(SnapshotState(meta.facts, {}, meta.after, meta.due_ms))
 
     def encode(self, space: SpaceState, live: Packed) -> tuple[Row, bytes]:
         """Returns the fixed fields and the tail for the space's current snapshots. New ones get the pages of `live`."""
         row = live.row
         live_table = live_table_of(live.raw, row)
-        live_slots = live.raw[slots_offset(row) : slots_offset(row) + SLOT_BYTES * row.live]
+        live_slots = live.raw[slots_offset(row) : slots_offset(row) + SLOT_BYTES * row.live_slot_count]
         snapshots = [
             self._existing_snapshots.get(snapshot_id)
             or (SnapshotMeta(snapshot.facts, snapshot.after, snapshot.due_ms, None), live_table, live_slots, None)
@@ -86,19 +86,23 @@ class PackedSnapshots:
         ]
         metas, tables, slots, roots = zip(*snapshots, strict=True) if snapshots else ((),) * 4
 
-        lasting = self._lasting
+        cold_fields = self._cold_fields
         fields = (
-            lasting.created_ms, lasting.forked_from, lasting.interval_due_ms, space.snapshot_seq, space.snapshot_lvc,
-            space.removed, space.taken, lasting.gone, lasting.away, tables, metas,
+            cold_fields.created_ms, cold_fields.forked_from, cold_fields.interval_due_ms, space.snapshot_seq,
+            space.snapshot_lvc, space.removed, space.taken, cold_fields.gone, cold_fields.away, tables, metas,
         )  # fmt: skip
-        new_lasting = LastingWithRollbacks(*fields, lasting.rollbacks) if lasting.rollbacks else LastingFields(*fields)
-        encoded_lasting = _encode(new_lasting)
+        new_cold_fields = (
+            ColdFieldsWithRollbacks(*fields, cold_fields.rollbacks) if cold_fields.rollbacks else ColdFields(*fields)
+        )
+        encoded_cold_fields = _encode(new_cold_fields)
         snapshot_slots = b"".join(slots)
         trailer = _encode(Trailer(roots if any(roots) else (), ()))
 
         row.version = PLAIN
-        row.lasting_bytes = self._policy_stop + len(encoded_lasting)
-        row.is_special = has_timers_or_deletions(lasting.interval_due_ms, metas, lasting.gone or lasting.away)
+        row.cold_bytes = self._policy_stop + len(encoded_cold_fields)
+        row.is_special = has_timers_or_deletions(
+            cold_fields.interval_due_ms, metas, cold_fields.gone or cold_fields.away
+        )
         row.snapshots = len(metas)
-        row.taken = len(snapshot_slots) // SLOT_BYTES
-        return row, b"".join((self._tail[: self._policy_stop], encoded_lasting, snapshot_slots, trailer))
+        row.snapshot_slot_count = len(snapshot_slots) // SLOT_BYTES
+        return row, b"".join((self._tail[: self._policy_stop], encoded_cold_fields, snapshot_slots, trailer))

@@ -1,7 +1,7 @@
 """Unpacks only the parts of a packed space that a small write needs, and packs them again.
 
 A partly unpacked `SpaceState` has its counters, policy, live page table and undo window. Its other attributes are
-unset. Their encoded form, the *tail* of the row from the lasting section on (node/state/packed.py), stays in
+unset. Their encoded form, the *tail* of the row from the cold section on (node/state/packed.py), stays in
 `SpaceState.packed_parts` and is copied into the next row without being decoded.
 """
 
@@ -72,8 +72,8 @@ def unpack_partly(packed: Packed) -> SpaceState:
     table = space.table = Table(heap)
     untracked_parts: list[object] = [space, table, table.leaves]
     leaf_offset = ROW.size
-    slot_offset = leaf_offset + LEAF.size * row.leaves + VERSION_AND_MARK_BYTES * row.live
-    records_offset = slot_offset + SLOT_BYTES * row.live
+    slot_offset = leaf_offset + LEAF.size * row.leaves + VERSION_AND_MARK_BYTES * row.live_slot_count
+    records_offset = slot_offset + SLOT_BYTES * row.live_slot_count
     ref_of = heap.ref_of
     for _ in range(row.leaves):
         entry_count = raw[leaf_offset + _ENTRY_COUNT_OFFSET]
@@ -105,16 +105,16 @@ def unpack_partly(packed: Packed) -> SpaceState:
 
 
 def change_snapshots(
-    space: SpaceState, packed_parts: PackedParts, taken_max: int, change: Callable[[SpaceState], object]
+    space: SpaceState, packed_parts: PackedParts, new_snapshots_max: int, change: Callable[[SpaceState], object]
 ) -> bool:
-    """Lets `change` take up to `taken_max` snapshots of a partly unpacked space, and remove others.
+    """Lets `change` take up to `new_snapshots_max` snapshots of a partly unpacked space, and remove others.
 
     `change` must not read the pages of snapshots. Returns False, without changing anything, if the result might be too
     large for a row.
     """
     snapshots = PackedSnapshots(*packed_parts[1:])  # the fixed fields and the tail
     table = space.table
-    if snapshots.leaves + (1 + taken_max) * max(1, len(table.leaves)) > LEAVES_MAX:
+    if snapshots.leaf_count + (1 + new_snapshots_max) * max(1, len(table.leaves)) > LEAVES_MAX:
         return False
     current_packed = repack(space, packed_parts)
     generation = table.generation
@@ -156,9 +156,10 @@ def _build_row(space: SpaceState, row: Row, tail: bytes) -> Packed:
     entries = memoryview(window.entries)[window.head * _ENTRY_BYTES :]
     version, stamp = (STAMPED, STAMP.pack(*space.changed, window.last_evicted_index)) if space.changed else (PLAIN, b"")
     before_stamp = tail[: stamp_offset(row)]
-    after_stamp = tail[row.lasting_bytes :]
+    after_stamp = tail[row.cold_bytes :]
     fixed_fields = _pack_row(
-        version, row.is_special, row.retains, row.snapshots, row.live, row.taken, row.retained,
+        version, row.is_special, row.retains, row.snapshots,
+        row.live_slot_count, row.snapshot_slot_count, row.retained_slot_count,
         len(before_stamp) + len(stamp), window.retained_bytes, window.bytes, row.page_shift, len(encoded_leaves),
         len(entries) // _ENTRY_BYTES,
         window.first_lvc, space.pages, space.interval, space.baseline_interval, space.chain, space.max_pages,
@@ -168,7 +169,7 @@ def _build_row(space: SpaceState, row: Row, tail: bytes) -> Packed:
     packed = Packed(
         heap, b"".join((fixed_fields, *encoded_leaves, *encoded_slots, entries, before_stamp, stamp, after_stamp))
     )
-    if row.taken:
-        retain_slots(heap, after_stamp[: SLOT_BYTES * row.taken])
+    if row.snapshot_slot_count:
+        retain_slots(heap, after_stamp[: SLOT_BYTES * row.snapshot_slot_count])
     space.packed_parts = packed, row, tail
     return packed

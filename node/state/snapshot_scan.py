@@ -1,4 +1,4 @@
-"""Reads the snapshots of a space without turning a packed space into an object."""
+"""Reads the snapshots of a space without turning a packed space (see packed.py) into an object."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from lastgood_server.node.state.space import SpaceState
 from lastgood_server.node.state.space_cache import Spaces
 
 SnapshotFilter: TypeAlias = Callable[[SnapshotInfo], bool]
-# Snapshots with their roots, newest first. A root is None if computing it might block the event loop.
+# Snapshots with their roots (content digests), newest first. A root is None if computing it might block the event loop.
 SnapshotScan: TypeAlias = Iterator[tuple[SnapshotInfo, bytes | None]]
 
 

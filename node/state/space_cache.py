@@ -4,7 +4,7 @@ A space is in one of three forms:
 
 - Packed: it has no object, and its image in `Spaces.images` is its current state (node/state/packed.py).
 - Partly unpacked: its object has only what small writes need (node/state/partly_unpacked.py).
-- Whole: its object is fully unpacked. `ByName` and `ByUid` always return this form.
+- Fully unpacked: its object has all attributes. `ByName` and `ByUid` always return this form.
 
 The decisions of apply never depend on the form. An object is evicted only if nothing else refers to it, so a space
 never has two objects. Readers avoid unpacking by using `Registry.look_up` and the query methods of `Spaces`.
@@ -32,7 +32,7 @@ from lastgood_server.node.state.packed import (
     Packed,
     PackedSummary,
     Row,
-    lasting_offset,
+    cold_offset,
     policy_at,
     stamp_of,
     unpack,
@@ -49,7 +49,7 @@ OBJECTS_MAX: Final = 12_288
 # This multiple of OBJECTS_MAX stays partly unpacked. Such spaces are smaller, and the garbage collector skips them.
 PARTLY_UNPACKED_FACTOR: Final = 5
 EVICTIONS_PER_ACCESS: Final = 2  # evictions attempted from each full cache when a space is added or unpacked
-UNPACKED_MAX: Final = 128  # spaces that are fully unpacked between two explicit garbage collections
+UNPACKS_PER_GC: Final = 128  # spaces that are fully unpacked between two explicit garbage collections
 NAMES_PER_CHUNK: Final = 1_024
 REMOVED_UIDS_SLACK: Final = 64  # `Spaces.order` is rebuilt when its removed uids exceed half of it by this many
 
@@ -63,16 +63,16 @@ class FirstPage(NamedTuple):
     """A snapshot, and the slot of its page 0."""
 
     heap: Heap
-    facts: SnapshotInfo
+    facts: SnapshotInfo  # the snapshot's metadata
     slot: int
-    root: bytes | None
+    root: bytes | None  # the digest of its content, if known
 
 
 class Spaces:
     """Holds every space as an object or as a packed image, and converts between these forms."""
 
     def __init__(self) -> None:
-        self.uids: dict[str, int] = {}
+        self.uids: dict[str, int] = {}  # by name
         # This is not a plain dict, because the `gc.freeze` at startup misses an empty one. Every full collection would
         # then visit its entries.
         self.objects = defaultdict[int, SpaceState]()
@@ -82,7 +82,7 @@ class Spaces:
         self.replaced: list[AnyImage] = []  # superseded images whose pages the durable checkpoint may still need
         self._unfrozen_uids = set[int]()  # their images are in no freeze, and can be freed as soon as they are replaced
         self.objects_max = OBJECTS_MAX
-        self.packed_snapshots = 0  # number of snapshots in spaces that are neither deleted nor fully unpacked
+        self.packed_snapshot_count = 0  # number of snapshots in spaces that are neither deleted nor fully unpacked
         self.names = SortedNames()
         self.order = array("Q")  # all uids in ascending order, including some of removed spaces
         self._removed_count = 0  # number of removed spaces in `order`
@@ -154,7 +154,7 @@ class Spaces:
         return replaced_images
 
     def window_weight(self, uid: int) -> WindowWeight | None:
-        """Returns the weight of a packed space's undo window."""
+        """Returns the size of a packed space's undo window, which determines its eviction rank."""
         image = self.images.get(uid)
         if not isinstance(image, Packed):
             return None
@@ -180,7 +180,7 @@ class Spaces:
             if ever_deleted_uids
             else names_and_uids
         )
-        self.packed_snapshots = summary.snapshots
+        self.packed_snapshot_count = summary.snapshot_count
         self.names = SortedNames(self.uids)
 
     def uid_of(self, name: str) -> int | None:
@@ -229,7 +229,7 @@ class Spaces:
     def policy(self, uid: int) -> PolicyRecord:
         """Returns the policy of an existing space, which stays packed."""
         packed = None if uid in self.objects else self.packed(uid)
-        return self.objects[uid].policy if packed is None else policy_at(packed.raw, lasting_offset(packed.row))
+        return self.objects[uid].policy if packed is None else policy_at(packed.raw, cold_offset(packed.row))
 
     def counters(self, uid: int) -> SpaceCounters | None:
         """Returns the size and counters of a space, or None if it does not exist."""
@@ -258,13 +258,13 @@ class Spaces:
             return self.objects[uid].gone is not None
         return packed.is_special and packed.summarize().gone is not None
 
-    def is_certainly_at(self, uid: int, lvc: int, seen: int) -> bool:
-        """Checks cheaply that a space is not deleted, is at `lvc`, and has caught up to bulk operation `seen`.
+    def is_certainly_at(self, uid: int, lvc: int, bulk_seq: int) -> bool:
+        """Checks cheaply that a space is not deleted, is at `lvc`, and has caught up to bulk operation `bulk_seq`.
 
         False is inconclusive.
         """
         packed = self.packed(uid)
-        return packed is not None and packed.is_certainly_at(lvc, seen)
+        return packed is not None and packed.is_certainly_at(lvc, bulk_seq)
 
     def newest_key(self, uid: int) -> int:
         """Returns the `UndoEntry.key` of the last change, or 0 if the undo window is empty."""
@@ -282,9 +282,7 @@ class Spaces:
         return None if packed is None else packed.read_meta()
 
     def first_page(self, uid: int) -> tuple[SpaceCounters, Heap, int] | None:
-        """Returns the counters and heap of a space, and the slot of its page 0, which is valid only within
-        this tick.
-        """
+        """Returns the counters and heap of a space, and the slot of its page 0, valid until the caller yields."""
         if (space := self.objects.get(uid)) is not None:
             return space, space.heap, slot_of(space.table.leaves, 0)
         if (packed := self.packed(uid)) is None:
@@ -293,7 +291,7 @@ class Spaces:
         return row, packed.heap, packed.first_slot(row)
 
     def first_page_at(self, uid: int, ref: str) -> FirstPage | None:
-        """Locates page 0 of the snapshot with this ID or `@label`. The slot is valid only within this tick."""
+        """Locates page 0 of the snapshot with this ID or `@label`. The slot is valid until the caller yields."""
         space = self.objects.get(uid)
         if space is not None and space.packed_parts is None:
             snapshot = space.find(ref)
@@ -303,9 +301,9 @@ class Spaces:
                 else FirstPage(space.heap, snapshot.facts, slot_of(snapshot.leaves, 0), snapshot.root)
             )
         packed = self.last_packed(uid)
-        if packed is None or (facts_and_slot := packed.snapshot(ref)) is None:
+        if packed is None or (info_and_slot := packed.snapshot(ref)) is None:
             return None
-        return FirstPage(packed.heap, *facts_and_slot, None)
+        return FirstPage(packed.heap, *info_and_slot, None)
 
     def freeze_table(self, uid: int) -> tuple[Heap, Leaves]:
         """Returns the heap and an immutable copy of the current page table of an existing space."""
@@ -315,7 +313,7 @@ class Spaces:
         return table.heap, table.freeze()
 
     def current_table(self, uid: int) -> tuple[SpaceCounters, Heap, Leaves] | None:
-        """Returns the counters, heap and current page table of a space. The table is valid only within this tick."""
+        """Returns the counters, heap and current page table of a space. The table is valid until the caller yields."""
         if (space := self.objects.get(uid)) is not None and space.packed_parts is None:
             return space, space.heap, space.table.leaves
         packed = self.packed(uid)
@@ -350,7 +348,7 @@ class Spaces:
     def snapshots(self) -> int:
         """The number of snapshots in all spaces that are not deleted."""
         unpacked_spaces = (space for uid in self.fully_unpacked if (space := self.objects[uid]).gone is None)
-        return sum(len(space.snapshots) for space in unpacked_spaces) + self.packed_snapshots
+        return sum(len(space.snapshots) for space in unpacked_spaces) + self.packed_snapshot_count
 
     # ------------------------------------------------------------ unpacking and packing
 
@@ -369,13 +367,13 @@ class Spaces:
         return space
 
     def _collect_garbage_if_due(self) -> None:
-        """Collects the young generations after every UNPACKED_MAX calls.
+        """Collects the young generations after every UNPACKS_PER_GC calls.
 
         Python collects automatically only when the number of objects grows. The cache frees as many objects as it
         creates, so a hundred thousand young objects would accumulate for a single long pause.
         """
         self._unpacks_since_gc += 1
-        if self._unpacks_since_gc == UNPACKED_MAX:
+        if self._unpacks_since_gc == UNPACKS_PER_GC:
             self._unpacks_since_gc = 0
             if gc.isenabled():
                 gc.collect(1)
@@ -386,7 +384,7 @@ class Spaces:
             self.unpack_rest(space)
             self.fully_unpacked[space.uid] = self._partly_unpacked.pop(space.uid)
             if space.gone is None:
-                self.packed_snapshots -= len(space.snapshots)
+                self.packed_snapshot_count -= len(space.snapshots)
             self._collect_garbage_if_due()
         return space
 
@@ -408,18 +406,20 @@ class Spaces:
                 self.get_unpacked(space.uid)
                 return
 
-    def change_snapshots(self, space: SpaceState, taken_max: int, change: Callable[[SpaceState], object]) -> bool:
-        """Lets `change` take up to `taken_max` snapshots and remove others, while the space stays partly unpacked.
+    def change_snapshots(
+        self, space: SpaceState, new_snapshots_max: int, change: Callable[[SpaceState], object]
+    ) -> bool:
+        """Lets `change` take up to `new_snapshots_max` snapshots and remove others, without a full unpack.
 
         The space must not be deleted. Returns False without calling `change` if the space is fully unpacked or too
         large.
         """
         old_parts = space.packed_parts
-        if old_parts is None or not change_snapshots(space, old_parts, taken_max, change):
+        if old_parts is None or not change_snapshots(space, old_parts, new_snapshots_max, change):
             return False
         _, old_row, _ = old_parts
         _, new_row, _ = space.packed_parts or old_parts
-        self.packed_snapshots += new_row.snapshots - old_row.snapshots
+        self.packed_snapshot_count += new_row.snapshots - old_row.snapshots
         return True
 
     @property
@@ -469,12 +469,12 @@ class Spaces:
             self.objects[uid] = referenced_space
             return
         del uids[uid]
-        self.packed_snapshots += snapshot_count
+        self.packed_snapshot_count += snapshot_count
         self.on_evicted(uid)
 
 
 def _nothing_is_packed(packed: Packed) -> SpaceState:
-    invariant(False, "who packs spaces unpacks them", name=packed.name)
+    invariant(False, "a `Freezer` must exist before a space is unpacked", name=packed.name)
     raise AssertionError
 
 

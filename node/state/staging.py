@@ -50,9 +50,7 @@ class StageBook:
         return None if stage is None else StageImage(stage.due_ms, dict(stage.parts))
 
     def add(self, name: str, part: int, writes: Writes, now_ms: int) -> Refusal | int:
-        """Stores a part, replacing any previous one with the same number. Returns the time at which the stage
-        expires.
-        """
+        """Stores a part, replacing any previous one with the same number. Returns the stage's expiry time."""
         nbytes = _staged_bytes(writes)
         stage = self.stages.get(name)
         old_writes = stage.parts.get(part) if stage is not None else None

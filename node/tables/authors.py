@@ -23,9 +23,8 @@ class AuthorBook:
         self.seq = 0  # the newest number
         self.table = Rows[int, Author](newest=lambda: self.seq)
         self.numbers: dict[Author, int] = {}
-        self.entry_authors: list[
-            int
-        ] = []  # the author of each operation in the current log entry; 0 or empty if unknown
+        # The author of each operation in the current log entry; 0 or empty if unknown.
+        self.entry_authors: list[int] = []
 
     def get(self, number: int) -> Author | None:
         """Returns the author with that number; None if the change had no author or its row has been dropped."""

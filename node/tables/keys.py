@@ -12,6 +12,8 @@ Invariants:
 
 The bounded change log holds the previous row of each change, so that a prefix can be rolled back. `KvMeta.chain` is a
 running digest of all changes, which audits and checkpoints use to compare states.
+
+Methods that work "in slices" are generators that yield wherever the event loop may run other work.
 """
 
 from __future__ import annotations
@@ -40,7 +42,7 @@ TOMBSTONES_MAX: Final = 2 * LOG_MAX
 CACHED_PREFIXES_MAX: Final = 1_000  # prefixes whose index is cached; not replicated
 CHANGES_PER_SLICE: Final = 1_000
 
-_CHAIN: Final = blake3(derive_key_context="lastgood v1 keys and values")
+_CHAIN_HASHER: Final = blake3(derive_key_context="lastgood v1 keys and values")
 _encode: Final = msgspec.msgpack.Encoder().encode
 
 
@@ -59,7 +61,7 @@ class KvMeta(NamedTuple):
     newest: int = 1  # index of the newest change
     forgotten: int = 1  # tombstones up to this index may have been removed
     log_seq: int = 0  # total number of changes so far
-    chain: bytes = b""
+    chain: bytes = b""  # running digest of all changes
 
 
 class KvBook:
@@ -172,7 +174,7 @@ class KvBook:
         self._uncommitted = {}
         if not old_rows:
             return
-        hasher = _CHAIN.copy()
+        hasher = _CHAIN_HASHER.copy()
         hasher.update(self.meta.chain)
         oldest_seq = self._logged_seqs().start
         for count, (key, old_row) in enumerate(old_rows.items(), 1):
@@ -240,9 +242,9 @@ class KvBook:
         self.log = deque(log[seq] for seq in sorted(log))
         self.log_bytes = sum(_change_bytes(change.key, change.before) for change in self.log)
 
-    def advance_index(self, by: int) -> None:
+    def advance_index(self, increment: int) -> None:
         """Advances the index after a recovery, so that no index is reused and every waiting client gets a response."""
-        index = self.meta.newest + by
+        index = self.meta.newest + increment
         self.meta = self.meta._replace(newest=index, forgotten=index)
 
 

@@ -24,7 +24,7 @@ def recovery_count(counter_value: int) -> int:
 
 
 class Ancestor(NamedTuple):
-    """A cluster that a recovery has replaced. `incarnations` identifies the data directories of its members."""
+    """A cluster that a recovery has replaced. `incarnations` has the random IDs of its members' data directories."""
 
     key: str
     name: str
@@ -42,9 +42,7 @@ class Lineage(NamedTuple):
         return Lineage(key, (*self.ancestors, predecessor)[-ANCESTORS_MAX:])
 
     def ancestor_of_incarnation(self, incarnation: str, members: Iterable[str]) -> Ancestor | None:
-        """Returns the newest ancestor to which a data directory belonged, unless a current member has that
-        directory.
-        """
+        """Returns the newest ancestor to which a data directory belonged, unless a current member uses it."""
         if not incarnation or incarnation in members:
             return None
         return next((ancestor for ancestor in reversed(self.ancestors) if incarnation in ancestor.incarnations), None)

@@ -1,6 +1,6 @@
 """Maps a wall time to a position in the log: the newest entry at the moment when the leader's clock showed that time.
 
-There is a row for the first entry of each second, and one for each entry that raised the registry's counter, which
+There is a row for the first entry of each second, and one for each entry that raised `Registry.counter`, which
 includes every entry that creates, deletes or restores a space. A search of the rows therefore also determines exactly
 which spaces existed at that time.
 

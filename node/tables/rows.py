@@ -32,7 +32,7 @@ class Table(NamedTuple):
     """Declares a table whose rows are stored as msgpack of type `kind`. `level` is the feature level that added it."""
 
     name: str
-    names: NameCodec
+    names: NameCodec  # converts row names to and from stored keys
     kind: Any
     level: int = 1
 

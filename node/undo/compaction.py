@@ -1,7 +1,7 @@
 """Reclaims disk space in the undo log by moving live records out of mostly dead ("thin") segments.
 
-Compaction is local to a node. It changes where a blob is stored, but never which records a window contains. It runs on
-the event loop, so each round has a budget of bytes to copy.
+Compaction is local to a node. It changes where a blob (a group of records; see window.py) is stored, but never which
+records a space retains. It runs on the event loop, so each round has a budget of bytes to copy.
 """
 
 from __future__ import annotations

@@ -2,7 +2,9 @@
 
 There is one record for each logical version (LVC) of a space. It describes either a transaction, with its
 before-images, or a rollback. Undoing it restores the page table exactly: the content, presence, version and mark of
-each affected page, the size of the space, and the dirty page counters.
+each affected page, the size of the space, and the dirty page counters. `Context` explains marks and counters.
+
+A `log_seq` is the sequence number under which the API lists one before-image, resize or rollback of a space.
 """
 
 from __future__ import annotations
@@ -16,7 +18,7 @@ from lastgood_server.node.log.levels import MEDIUM_STATE_RUNS
 from lastgood_server.node.pages.damage import LocalCorruption
 from lastgood_server.wal.checks import invariant
 
-Pieces = tuple[tuple[int, int], ...]  # the position in the undo log and the length of each piece of a blob
+Pieces = tuple[tuple[int, int], ...]  # the undo log position and length of each piece of a blob (see window.py)
 HOLE: Final = 0  # position of a piece that is not stored, because all its records were evicted
 
 RECORD_VERSION: Final = 1
@@ -38,13 +40,16 @@ PAGE_AND_RANGE: Final = Layout(">QQIBQIIII")  # one PAGE followed by one RANGE, 
 ROLLED_BACK: Final = Layout(">QQQQQ")
 RETAINED: Final = Layout(">QQQI?")  # uid, lvc, offset, length of the image that follows, whether the image is complete
 SMALL_BYTES: Final = 4096  # a state is small if it fits into one page of the minimum size
-MEDIUM_BYTES: Final = 384 << 10  # holds a saved state of 256 KiB in cells; a larger space is sampled by the archive
+# This fits a saved state of 256 KiB with its padding. Of a larger space, the archive stores only periodic samples.
+MEDIUM_BYTES: Final = 384 << 10
 RANGE_BYTES_MAX: Final = 1 << 20  # longer writes become several ranges
 
 invariant(HEAD.size == 136, "docs/internals/format.md, undo record", size=HEAD.size)
 invariant(PAGE.size == 21, "docs/internals/format.md, undo record page", size=PAGE.size)
 invariant(RANGE.size == 24, "docs/internals/format.md, undo record range", size=RANGE.size)
-invariant(PAGE_AND_RANGE.size == PAGE.size + RANGE.size, "a page and a range", size=PAGE_AND_RANGE.size)
+invariant(
+    PAGE_AND_RANGE.size == PAGE.size + RANGE.size, "PAGE_AND_RANGE must match its two parts", size=PAGE_AND_RANGE.size
+)
 
 
 INTERVAL_MAX: Final = (1 << 32) - 1  # marks have 32 bits, and an overflow would halt every node at that entry
@@ -53,7 +58,8 @@ INTERVAL_MAX: Final = (1 << 32) - 1  # marks have 32 bits, and an overflow would
 class Context(NamedTuple):
     """The counters that track how much a space has changed since its last snapshot and since its baseline.
 
-    `last_snapshot` and `baseline` are snapshot IDs, or 0. `transactions` and `chain` count since the baseline.
+    `last_snapshot` and `baseline` are snapshot IDs, or 0. `transactions` and `chain` count the transactions and
+    incremental snapshots since the baseline.
 
     Snapshots divide the history of a space into numbered intervals, and the mark of a page is the interval of its last
     write. A page is dirty since the last snapshot if mark == interval, and since the baseline if mark >=
@@ -75,16 +81,16 @@ class UndoHead(NamedTuple):
 
     kind: int
     flags: int
-    id_bytes: int
-    ranges: int
-    version: int
-    pages: int
+    id_bytes: int  # length of the transaction ID, including the author's number if there is one
+    ranges: int  # number of RANGE rows
+    version: int  # format version
+    pages: int  # number of PAGE rows
     uid: int
     lvc: int
     epoch: int
     raft_index: int
     at_ms: int
-    seq: int
+    seq: int  # first log_seq
     size_before: int
     size_after: int
     pages_before: int
@@ -104,7 +110,7 @@ class UndoHead(NamedTuple):
 
 
 HEAD_CONTEXT: Final = 15
-invariant(UndoHead._fields[HEAD_CONTEXT:] == Context._fields, "the head ends with a context", at=HEAD_CONTEXT)
+invariant(UndoHead._fields[HEAD_CONTEXT:] == Context._fields, "the header must end with a Context", at=HEAD_CONTEXT)
 
 
 def log_seq_count(ranges: Any, flags: Any) -> Any:
@@ -188,27 +194,27 @@ def decode_record(raw: memoryview) -> UndoRecord:
 
 
 def _decode_record(raw: memoryview) -> UndoRecord:
-    head = UndoHead._make(HEAD.unpack_from(raw))
-    if head.version != RECORD_VERSION:
-        raise LocalCorruption(f"undo record version {head.version}, known is {RECORD_VERSION}")
-    body_start = HEAD.size + head.id_bytes
-    has_author = head.flags & AUTHORED
+    header = UndoHead._make(HEAD.unpack_from(raw))
+    if header.version != RECORD_VERSION:
+        raise LocalCorruption(f"unsupported undo record version {header.version}; expected {RECORD_VERSION}")
+    body_start = HEAD.size + header.id_bytes
+    has_author = header.flags & AUTHORED
     author: int = AUTHOR.unpack_from(raw, body_start - AUTHOR.size)[0] if has_author else 0
     tx_id_stop = body_start - AUTHOR.size if has_author else body_start
     tx_id = str(raw[HEAD.size : tx_id_stop], "utf-8")
     rollback = None
-    if head.kind == ROLLBACK:
+    if header.kind == ROLLBACK:
         rollback = ROLLED_BACK.unpack_from(raw, body_start)
-    page_stop = body_start + head.pages * PAGE.size
+    page_stop = body_start + header.pages * PAGE.size
     if page_stop > len(raw):
-        raise ValueError(f"it ends within its {head.pages} pages")
-    range_stop = page_stop + head.ranges * RANGE.size
+        raise ValueError(f"the record is too short for its {header.pages} pages")
+    range_stop = page_stop + header.ranges * RANGE.size
     ranges = []
     image_start = range_stop
     for offset, length, nbytes, before_crc, after_crc in RANGE.iter_unpack(raw[page_stop:range_stop]):
         ranges.append(UndoRange(offset, length, raw[image_start : image_start + nbytes], before_crc, after_crc))
         image_start += nbytes
-    return UndoRecord(head, tx_id, raw[body_start:page_stop], ranges, rollback, author)
+    return UndoRecord(header, tx_id, raw[body_start:page_stop], ranges, rollback, author)
 
 
 def exact_bytes_max(level: int) -> int:

@@ -423,7 +423,7 @@ def test_corrupt_row_is_reported_with_its_table(tmp_path):
             load_checkpoint(store, node.heaps)
         assert f"#{table}/" in damage.value.path
         store.write(lambda table=table, key=key, value=value: [(table, [(key, value)])])
-    assert load_checkpoint(store, node.heaps).head.checkpoint_version == CHECKPOINT_VERSION
+    assert load_checkpoint(store, node.heaps).header.checkpoint_version == CHECKPOINT_VERSION
 
 
 def test_rejection_message_is_identical_after_restart(tmp_path):

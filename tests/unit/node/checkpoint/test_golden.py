@@ -236,7 +236,7 @@ def test_packed_space_matches_documented_layout(tmp_path):
     _, key, stored = (GOLDEN.parent / "checkpoint-packed.txt").read_text().split()
     raw = bytes.fromhex(stored)
     assert int.from_bytes(raw[-4:], "big") == crc32(raw[:-4], crc32(bytes.fromhex(key)))
-    version, special, retains, snapshots, live, taken, kept, lasting_bytes, retained_bytes, counted = unpack_from(
+    version, special, retains, snapshots, live, taken, kept, cold_bytes, retained_bytes, counted = unpack_from(
         "<BBBBHHHIQQ", raw
     )
     assert (version, special, retains, snapshots, live, taken, kept) == (1, 1, 1, 2, 2, 4, 2)
@@ -246,14 +246,14 @@ def test_packed_space_matches_documented_layout(tmp_path):
     assert unpack_from("<IB", raw, 156) == (0, 2), "the entries of leaf 0"
     slots_at = 156 + 5 + 12 * live
     records_at = slots_at + 4 * live
-    lasting_at = records_at + 44 * records
-    places = [unpack_from("<QQIIQQI", raw, at) for at in range(records_at, lasting_at, 44)]
+    cold_at = records_at + 44 * records
+    places = [unpack_from("<QQIIQQI", raw, at) for at in range(records_at, cold_at, 44)]
     assert [place[0] >> POSITION_BITS for place in places] == [2, 4, 4] and sum(place[4] for place in places) == counted
-    others_at = lasting_at + lasting_bytes
+    others_at = cold_at + cold_bytes
     rest_at, pages_at = others_at + 4 * (taken + kept), len(raw) - 4 - 16 - 16 * (live + taken + kept)
-    name_bytes, policy_bytes = raw[lasting_at : lasting_at + 2]
-    policy_at = lasting_at + 2 + name_bytes
-    assert raw[lasting_at + 2 : policy_at] == b"a"
+    name_bytes, policy_bytes = raw[cold_at : cold_at + 2]
+    policy_at = cold_at + 2 + name_bytes
+    assert raw[cold_at + 2 : policy_at] == b"a"
     assert len(msgspec.msgpack.decode(raw[policy_at : policy_at + policy_bytes])) == 8
     *_, tables, facts = msgspec.msgpack.decode(raw[policy_at + policy_bytes : others_at])
     assert [len(said) // 12 for table in tables for _, said in table] == [2, 2] and len(facts) == snapshots
@@ -261,7 +261,7 @@ def test_packed_space_matches_documented_layout(tmp_path):
     assert ([root is not None for root in roots], [lvc for lvc, _ in retained]) == ([True, False], [3])
     slots = unpack_from(f"<{live}I", raw, slots_at) + unpack_from(f"<{taken}I", raw, others_at)
     hasher = blake3(derive_key_context="lastgood v1 small space")
-    hasher.update(raw[30:slots_at] + raw[lasting_at:others_at] + raw[pages_at : pages_at + 16 * len(slots)])
+    hasher.update(raw[30:slots_at] + raw[cold_at:others_at] + raw[pages_at : pages_at + 16 * len(slots)])
     hasher.update(bytes(slot != 0 for slot in slots))
     assert hasher.digest(length=16) == raw[-20:-4]
 

@@ -25,8 +25,8 @@ from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.reads.pinned import pin_live
 from lastgood_server.node.reads.undo_steps import read_recent_steps
 from lastgood_server.node.state.audit import Auditor
-from lastgood_server.node.state.packed_digests import small_digest
-from lastgood_server.node.state.space_cache import UNPACKED_MAX
+from lastgood_server.node.state.packed_digests import small_space_digest
+from lastgood_server.node.state.space_cache import UNPACKS_PER_GC
 from tests.compat.random_log import RandomLog
 from tests.tiers import slow_after
 from tests.unit.node.durable import DurableNode, everything
@@ -147,14 +147,14 @@ def test_small_space_with_too_many_undo_records_to_pack_has_a_packed_digest(tmp_
     node.apply(CreateSpaceOp("a"), Tx("a", [(0, b"x")]), now_ms=1)
     (image,) = node.machine.freeze(whole=True).spaces.values()
     longer = replace(image, window=replace(image.window, count=1 << 20))
-    digests = {small_digest(image), small_digest(longer)}
+    digests = {small_space_digest(image), small_space_digest(longer)}
     assert len(digests) == 2 and None not in digests
 
 
 def test_unpacking_triggers_collection_of_young_objects(tmp_path, monkeypatch):
     """As many objects go as come, so by itself it would wait until there is too much for one look."""
     node = packs(DurableNode(str(tmp_path / "n"), []))
-    names = [f"s{number:03}" for number in range(UNPACKED_MAX + 1)]
+    names = [f"s{number:03}" for number in range(UNPACKS_PER_GC + 1)]
     node.apply(*map(CreateSpaceOp, names), now_ms=1)
     looks: list[int] = []
     monkeypatch.setattr("gc.collect", looks.append)
