@@ -128,9 +128,11 @@ def open_storage(
         ballast = Ballast(disk, str(root / BALLAST_FILE), ballast_bytes)
         heaps.on_disk_full(ballast.release_bytes, lambda: ballast.held_bytes)
         undo.on_disk_full(ballast.release_bytes)
-        storage = _recover_storage(store, undo, ballast, heaps)
         if owner != NO_OWNER:
-            _check_owner(store, owner)
+            _check_owner(store, owner)  # before recovery, which truncates the undo log to match the checkpoint
+        storage = _recover_storage(store, undo, ballast, heaps)
+        if owner != NO_OWNER and store.get(STATE, OWNER_KEY) is None:
+            store.write(lambda: [(STATE, [(OWNER_KEY, seal(OWNER_KEY, owner))])])
         cleanup.pop_all()  # on success, everything stays open
     return storage
 
@@ -154,13 +156,12 @@ def _recover_storage(store: CheckpointTarget, undo: UndoLog, ballast: Ballast, h
 
 
 def _check_owner(store: CheckpointTarget, owner: bytes) -> None:
-    """Raises Corrupt if the checkpoint belongs to another data directory. Records the owner on first use.
+    """Raises Corrupt if the checkpoint belongs to another data directory.
 
     The slot numbers in a checkpoint are meaningful only for the heaps of its own data directory.
     """
     owner_row = store.get(STATE, OWNER_KEY)
     if owner_row is None:
-        store.write(lambda: [(STATE, [(OWNER_KEY, seal(OWNER_KEY, owner))])])
         return
     stored_owner = bytes(unseal(store.path, STATE, OWNER_KEY, owner_row))
     if stored_owner != owner:

@@ -22,6 +22,7 @@ from lastgood_server.node.pages.page_table import LEAF_PAGES, read_leaves
 from lastgood_server.node.state.image import BLOB
 from lastgood_server.node.state.space_cache import DeletedName
 from lastgood_server.wal.disk import RealDisk
+from lastgood_server.wal.frame import NO_OWNER
 from lastgood_server.wal.undo_log import UndoConfig
 from tests.unit.node.rig import HEAP_OPTIONS, reject_lower_level
 
@@ -54,6 +55,7 @@ class DurableNode:
         limits: StateLimits = LIMITS,
         build: Build = THIS_BUILD,
         level: int = LEVEL,
+        owner: bytes = NO_OWNER,
     ) -> None:
         self.log = log
         self.disk = disk or RealDisk()
@@ -62,7 +64,7 @@ class DurableNode:
         self.heaps = HeapSet(self.disk, f"{folder}/heap", **HEAP_OPTIONS)
         self.storage = open_storage(
             self.disk, folder, self.heaps, undo_config=UNDO, ballast_bytes=0, fault=fault,
-            checkpoint_folder=checkpoint_folder, build=build,
+            checkpoint_folder=checkpoint_folder, build=build, owner=owner,
         )  # fmt: skip
         self.machine = StateMachine(
             heaps=self.heaps,
