@@ -284,6 +284,22 @@ def test_loss_of_leadership_refuses_queued_operations() -> None:
     assert len(consensus.proposed) == 1
 
 
+async def test_loss_of_leadership_does_not_propose_a_deferred_write_on_an_idle_pipeline() -> None:
+    pipeline, consensus, _, ticks = make()
+    replies: list[Refusal] = []
+    pipeline.submit(Tick(), 0, lambda _: None)
+    ticks.run()
+    _, complete = consensus.proposed.pop()
+    complete(EntryCommitted(9, [NoResult()]))
+    ticks.run()
+    with pipeline.deferring(Deferral({"room"}, lambda space: False), 60):
+        pipeline.submit(Tx("room", [(0, memoryview(b"x"))]), 1, replies.append)
+        pipeline.on_leadership_lost()
+    ticks.run()
+    assert [reply.code for reply in replies] == ["no_leader"]
+    assert not consensus.proposed
+
+
 async def test_atomic_save_ends_all_of_its_own_pauses_and_no_others() -> None:
     submitted: list[Any] = []
     pauses = Pauses(lambda operation, *_: submitted.append(operation.tx_id))
