@@ -16,7 +16,7 @@ from urllib.parse import urlsplit
 
 from lastgood_server.tools.local_secrets import Secrets
 
-NO_TRUST: Final = Secrets()
+NO_CLIENT_SECRETS: Final = Secrets()
 PROBE_TIMEOUT_S: Final = 2.0
 
 
@@ -28,7 +28,9 @@ class HttpResponse(NamedTuple):
     body: bytes
 
 
-def fetch(url: str, path: str, *, trust: Secrets = NO_TRUST, timeout_s: float = PROBE_TIMEOUT_S) -> HttpResponse | None:
+def fetch(
+    url: str, path: str, *, trust: Secrets = NO_CLIENT_SECRETS, timeout_s: float = PROBE_TIMEOUT_S
+) -> HttpResponse | None:
     """Sends a GET request. Returns None if the connection fails or times out."""
     parts = urlsplit(url)
     host = parts.hostname or ""
@@ -48,7 +50,7 @@ def fetch(url: str, path: str, *, trust: Secrets = NO_TRUST, timeout_s: float = 
 
 
 def fetch_json(
-    url: str, path: str, *, trust: Secrets = NO_TRUST, timeout_s: float = PROBE_TIMEOUT_S
+    url: str, path: str, *, trust: Secrets = NO_CLIENT_SECRETS, timeout_s: float = PROBE_TIMEOUT_S
 ) -> tuple[int, Any] | None:
     """Sends a GET request, and returns the status and the decoded body, which is None unless it is valid JSON.
 
@@ -71,12 +73,12 @@ def _fetch_checks(url: str, trust: Secrets) -> list[dict[str, Any]]:
     return body if isinstance(body, list) else []
 
 
-def ready_checks(url: str, *, trust: Secrets = NO_TRUST) -> dict[str, bool]:
+def ready_checks(url: str, *, trust: Secrets = NO_CLIENT_SECRETS) -> dict[str, bool]:
     """Returns whether each check of `/readyz` passes, or no checks if the node does not respond. Needs no token."""
     return {check["name"]: check["ok"] for check in _fetch_checks(url, trust)}
 
 
-def why_not_ready(url: str, *, trust: Secrets = NO_TRUST) -> str:
+def why_not_ready(url: str, *, trust: Secrets = NO_CLIENT_SECRETS) -> str:
     """Explains why a node is not ready. Even if all its checks pass, the leader may receive no acknowledgements."""
     checks = _fetch_checks(url, trust)
     if checks and ready({check["name"]: check["ok"] for check in checks}):
@@ -84,7 +86,7 @@ def why_not_ready(url: str, *, trust: Secrets = NO_TRUST) -> str:
     return "; ".join(check["detail"] for check in checks if not check["ok"]) or "it does not respond"
 
 
-def link_error(url: str, *, trust: Secrets = NO_TRUST) -> str | None:
+def link_error(url: str, *, trust: Secrets = NO_CLIENT_SECRETS) -> str | None:
     """Returns the unexpected error that prevents a node from connecting to its peers, or None."""
     return next((check["detail"] for check in _fetch_checks(url, trust) if check["name"] == "links"), None)
 
@@ -98,7 +100,9 @@ def usable(checks: dict[str, bool]) -> bool:
     return ready(checks) or not checks.get("installing", True)
 
 
-def cluster_view(url: str, *, trust: Secrets = NO_TRUST, timeout_s: float = PROBE_TIMEOUT_S) -> dict[str, Any] | None:
+def cluster_view(
+    url: str, *, trust: Secrets = NO_CLIENT_SECRETS, timeout_s: float = PROBE_TIMEOUT_S
+) -> dict[str, Any] | None:
     """Returns a node's response to `GET /v1/cluster`, or None if the request failed."""
     response = fetch_json(url, "/v1/cluster", trust=trust, timeout_s=timeout_s)
     if response is None:
@@ -107,7 +111,9 @@ def cluster_view(url: str, *, trust: Secrets = NO_TRUST, timeout_s: float = PROB
     return body if status == 200 and isinstance(body, dict) else None
 
 
-def leader_of(urls: Sequence[str], *, trust: Secrets = NO_TRUST, timeout_s: float = PROBE_TIMEOUT_S) -> str | None:
+def leader_of(
+    urls: Sequence[str], *, trust: Secrets = NO_CLIENT_SECRETS, timeout_s: float = PROBE_TIMEOUT_S
+) -> str | None:
     """Returns the ID of the leader with the highest term that any of the nodes reports, or None."""
     leader: str | None = None
     leader_term = 0

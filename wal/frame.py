@@ -25,9 +25,9 @@ HEADER: Final = Struct(">2sBBIQQI")  # magic version kind payload_bytes seq sync
 HEADER_CRC: Final = Struct(">I")
 TERM_COUNT: Final = Struct(">H")  # the number of TERM_START rows that follow
 TERM_START: Final = Struct(">QQ")  # the index of a term's first entry, and the term
-HEAD_BYTES: Final = HEADER.size + HEADER_CRC.size
+FRAME_HEADER_BYTES: Final = HEADER.size + HEADER_CRC.size
 _HEADER_CHECK_FIELDS: Final = Struct(">4xI8xQII")  # extracts payload_bytes, synced, payload_crc and header_crc
-invariant(HEAD_BYTES == 32, "docs/internals/format.md, table frame", size=HEAD_BYTES)
+invariant(FRAME_HEADER_BYTES == 32, "docs/internals/format.md, table frame", size=FRAME_HEADER_BYTES)
 
 PAYLOAD_BYTES_MAX: Final = 1 << 30
 
@@ -78,7 +78,7 @@ class FrameHeader(NamedTuple):
     payload_crc: int
 
 
-class SegmentHead(NamedTuple):
+class SegmentHeader(NamedTuple):
     """A segment's header, with the state of the log at its start. The Raft fields are 0 in undo segments.
 
     `nbytes` is the length of the file at creation; a journal file never shrinks. `owner` is the *incarnation* (random
@@ -102,15 +102,15 @@ class SegmentHead(NamedTuple):
     terms: tuple[tuple[int, int], ...] = ()
 
 
-def pack_head(kind: int, payload_bytes: int, seq: int, synced: int, payload_crc: int, salt: int) -> bytes:
+def pack_frame_header(kind: int, payload_bytes: int, seq: int, synced: int, payload_crc: int, salt: int) -> bytes:
     """Encodes the 32-byte header of a frame."""
     header = HEADER.pack(MAGIC, FRAME_VERSION, kind, payload_bytes, seq, synced, payload_crc)
     return header + HEADER_CRC.pack(crc32(header, salt))
 
 
-def unpack_head(buffer: Buffer, offset: int, salt: int) -> FrameHeader | None:
+def unpack_frame_header(buffer: Buffer, offset: int, salt: int) -> FrameHeader | None:
     """Decodes the frame header at `offset`. Returns None if it is incomplete, corrupt or from another segment."""
-    if offset + HEAD_BYTES > len(buffer):
+    if offset + FRAME_HEADER_BYTES > len(buffer):
         return None
     magic, version, kind, payload_bytes, seq, synced, payload_crc = HEADER.unpack_from(buffer, offset)
     if magic != MAGIC or version != FRAME_VERSION or payload_bytes > PAYLOAD_BYTES_MAX:
@@ -128,10 +128,12 @@ def read_payload(
 
     Raises Corrupt if the frame is not intact. `path` and `file_offset` locate the frame in that error.
     """
-    header = unpack_head(buffer, buffer_offset, salt)
+    header = unpack_frame_header(buffer, buffer_offset, salt)
     if header is None:
-        raise Corrupt(path, file_offset, "a frame", bytes(buffer[buffer_offset : buffer_offset + HEAD_BYTES]).hex())
-    start = buffer_offset + HEAD_BYTES
+        raise Corrupt(
+            path, file_offset, "a frame", bytes(buffer[buffer_offset : buffer_offset + FRAME_HEADER_BYTES]).hex()
+        )
+    start = buffer_offset + FRAME_HEADER_BYTES
     payload = memoryview(buffer)[start : start + header.payload_bytes]
     actual_crc = crc32(payload)
     if len(payload) != header.payload_bytes or actual_crc != header.payload_crc:
@@ -148,10 +150,10 @@ def read_intact_frames(buffer: memoryview, salt: int) -> tuple[list[tuple[int, m
     """
     frames = []
     offset = 0
-    last_header_offset = len(buffer) - HEAD_BYTES
+    last_header_offset = len(buffer) - FRAME_HEADER_BYTES
     while offset <= last_header_offset:
         payload_bytes, synced, payload_crc, header_crc = _HEADER_CHECK_FIELDS.unpack_from(buffer, offset)
-        payload_start = offset + HEAD_BYTES
+        payload_start = offset + FRAME_HEADER_BYTES
         payload = buffer[payload_start : payload_start + payload_bytes]
         if header_crc != crc32(buffer[offset : offset + HEADER.size], salt):
             break
@@ -162,7 +164,7 @@ def read_intact_frames(buffer: memoryview, salt: int) -> tuple[list[tuple[int, m
     return frames, offset
 
 
-def pack_segment_head(header: SegmentHead) -> bytes:
+def pack_segment_header(header: SegmentHeader) -> bytes:
     """Encodes the first 4096 bytes of a segment: fixed fields, the vote, the terms, zero padding and a CRC-32."""
     vote = (header.vote or "").encode()
     leading_fields = header[:10]  # from `purpose` to `last_term`
@@ -177,7 +179,7 @@ def pack_segment_head(header: SegmentHead) -> bytes:
     return body + HEADER_CRC.pack(crc32(body))
 
 
-def unpack_segment_head(buffer: Buffer, path: str, purpose: Purpose) -> SegmentHead:
+def unpack_segment_header(buffer: Buffer, path: str, purpose: Purpose) -> SegmentHeader:
     """Decodes a segment header, or raises Corrupt.
 
     An invalid header is not an incomplete write, because a segment's header is durable before anything refers to it.
@@ -201,4 +203,4 @@ def unpack_segment_head(buffer: Buffer, path: str, purpose: Purpose) -> SegmentH
     terms_start = vote_end + TERM_COUNT.size
     terms = tuple(TERM_START.iter_unpack(view[terms_start : terms_start + term_count * TERM_START.size]))
     leading_fields = (actual_purpose, flags, segment_id, salt, first_seq, oldest_id, term, base, last_index, last_term)
-    return SegmentHead(*leading_fields, vote or None, nbytes, owner, terms)
+    return SegmentHeader(*leading_fields, vote or None, nbytes, owner, terms)

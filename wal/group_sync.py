@@ -1,4 +1,4 @@
-"""Group commit for the journal: writes a batch of records (a `SyncMark`), with one fdatasync per segment.
+"""Group commit for the journal: writes a batch of records (a `SyncBatch`), with one fdatasync per segment.
 
 Batches must be synced in the order of their numbers. After an I/O error, every later batch fails too, because a second
 fdatasync would report success for bytes that the kernel has discarded.
@@ -14,7 +14,7 @@ import msgspec
 from lastgood_server.wal.checks import FailStop, InvariantViolation
 from lastgood_server.wal.disk import Buffer, File
 from lastgood_server.wal.entry_index import Segment
-from lastgood_server.wal.frame import SegmentHead
+from lastgood_server.wal.frame import SegmentHeader
 from lastgood_server.wal.segments import SegmentDirectory
 
 
@@ -24,10 +24,10 @@ class SegmentWrite(msgspec.Struct):
     segment: Segment
     offset: int
     buffers: list[Buffer]
-    new_segment_header: SegmentHead | None = None  # set if the segment's file must be created first
+    new_segment_header: SegmentHeader | None = None  # set if the segment's file must be created first
 
 
-class SyncMark(msgspec.Struct):
+class SyncBatch(msgspec.Struct):
     """The work for one sync: make all records up to `lsn` durable, and then remove the `dropped` segments."""
 
     number: int
@@ -50,7 +50,7 @@ class GroupSync:
         self.batches_synced = 0
         self.failure: str | None = None
 
-    def sync(self, batch: SyncMark) -> None:
+    def sync(self, batch: SyncBatch) -> None:
         """Writes and syncs `batch`, and then removes its dropped segments. Raises FailStop if the disk fails."""
         self._require_next_batch(batch)
         try:
@@ -62,7 +62,7 @@ class GroupSync:
             raise self._record_failure(batch, error) from error
         self.batches_synced = batch.number
 
-    def write(self, batch: SyncMark) -> File | None:
+    def write(self, batch: SyncBatch) -> File | None:
         """Writes a small batch that needs just one fdatasync, and returns the file to sync before `finish_write`.
 
         Returns None if `sync` must do the work, which is always so for simulated files. Raises FailStop if the disk
@@ -80,7 +80,7 @@ class GroupSync:
             raise self._record_failure(batch, error) from error
         return file
 
-    def finish_write(self, batch: SyncMark, fdatasync: Callable[[], None]) -> None:
+    def finish_write(self, batch: SyncBatch, fdatasync: Callable[[], None]) -> None:
         """Completes a `write`. `fdatasync` runs or awaits the file's sync; its OSError is converted to FailStop."""
         try:
             fdatasync()
@@ -88,13 +88,13 @@ class GroupSync:
             raise self._record_failure(batch, error) from error
         self.batches_synced = batch.number
 
-    def _require_next_batch(self, batch: SyncMark) -> None:
+    def _require_next_batch(self, batch: SyncBatch) -> None:
         if self.failure is not None:
             raise FailStop("the journal has already failed", first_error=self.failure)
         if batch.number != self.batches_synced + 1:
             raise InvariantViolation("batches must be synced in order", number=batch.number)
 
-    def _record_failure(self, batch: SyncMark, error: OSError) -> FailStop:
+    def _record_failure(self, batch: SyncBatch, error: OSError) -> FailStop:
         self.failure = str(error)
         return FailStop("the journal cannot be made durable", error=str(error), lsn=batch.lsn)
 

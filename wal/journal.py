@@ -3,7 +3,8 @@
 The event loop owns all state in memory. A record passes through three states:
 
 1. Pending: `append` or another method has added it to a buffer.
-2. Flushed: `flush` has moved the buffer into a batch (`SyncMark`) for a worker thread's `sync`. Nothing is written yet.
+2. Flushed: `flush` has moved the buffer into a batch (`SyncBatch`) for a worker thread's `sync`. Nothing is written
+   yet.
 3. Durable: the sync has completed, and the event loop has called `mark_durable`.
 
 Batches are synced in the order of their creation. A failed sync stops the process, because a second fdatasync would
@@ -27,22 +28,22 @@ from lastgood_server.wal.disk import Buffer, Disk, File
 from lastgood_server.wal.entry_index import Entry, RecentEntries, RunLengthMap, Segment
 from lastgood_server.wal.frame import (
     COUNT,
-    HEAD_BYTES,
+    FRAME_HEADER_BYTES,
     INDEX,
     INDEX_TERM,
     NO_OWNER,
     SEGMENT_HEADER_BYTES,
     Purpose,
     RecordKind,
-    SegmentHead,
-    pack_head,
+    SegmentHeader,
+    pack_frame_header,
     read_payload,
 )
-from lastgood_server.wal.group_sync import GroupSync, SegmentWrite, SyncMark
+from lastgood_server.wal.group_sync import GroupSync, SegmentWrite, SyncBatch
 from lastgood_server.wal.journal_recovery import RecoveryReport, recover_journal
 from lastgood_server.wal.segments import SegmentDirectory
 
-ENTRY_FRAME_BYTES: Final = HEAD_BYTES + INDEX_TERM.size  # the size of an entry's frame without its command
+ENTRY_FRAME_BYTES: Final = FRAME_HEADER_BYTES + INDEX_TERM.size  # the size of an entry's frame without its command
 TERMS_KEPT: Final = 64  # terms remembered from compacted entries, to match the log of a follower that is far behind
 READ_BYTES_MAX: Final = 1 << 20  # the limit for one read of entries from a segment
 
@@ -70,7 +71,7 @@ class JournalConfig:
             )
 
     @property
-    def segment_size(self) -> int:
+    def effective_segment_bytes(self) -> int:
         """The effective size of a segment in bytes: `segment_bytes`, or its default."""
         if self.segment_bytes is not None:
             return self.segment_bytes
@@ -120,13 +121,13 @@ class RaftJournal:
         `owner` is the data directory's random ID. Raises Corrupt if a segment belongs to another data directory or
         a durable record is invalid.
         """
-        segment_directory = SegmentDirectory(disk, directory, Purpose.JOURNAL, config.segment_size, owner)
+        segment_directory = SegmentDirectory(disk, directory, Purpose.JOURNAL, config.effective_segment_bytes, owner)
         journal = recover_journal(lambda: cls(segment_directory, config), segment_directory)
         if not journal.segments:
-            segment_directory.prepare_spare(config.segment_size)
+            segment_directory.prepare_spare(config.effective_segment_bytes)
             journal._create_first_segment()
         journal._start_write(journal.segments[-1], None)
-        segment_directory.prepare_spare(config.segment_size)
+        segment_directory.prepare_spare(config.effective_segment_bytes)
         return journal
 
     # ------------------------------------------------------------------ reading
@@ -259,7 +260,9 @@ class RaftJournal:
         prefix = INDEX_TERM.pack(index, term)
         self.seq += 1
         crc = crc32(command, crc32(prefix))
-        header = pack_head(RecordKind.ENTRY, nbytes - HEAD_BYTES, self.seq, self.durable_seq, crc, active.salt)
+        header = pack_frame_header(
+            RecordKind.ENTRY, nbytes - FRAME_HEADER_BYTES, self.seq, self.durable_seq, crc, active.salt
+        )
         buffers = self._pending_buffers
         buffers.append(header + prefix)
         buffers.append(command)
@@ -306,7 +309,7 @@ class RaftJournal:
 
     def record_commit(self) -> None:
         """Records the commit index, unless the segment is full. The record has no LSN, because nobody waits for it."""
-        if self.segments[-1].end + HEAD_BYTES + INDEX.size <= self.segments[-1].capacity:
+        if self.segments[-1].end + FRAME_HEADER_BYTES + INDEX.size <= self.segments[-1].capacity:
             self._append_frame(RecordKind.MARK, INDEX.pack(self.committed))
             self._committed_recorded = self.committed
 
@@ -344,7 +347,7 @@ class RaftJournal:
         invariant(
             index <= self.last_index, "a checkpoint must not be ahead of the log", index=index, last=self.last_index
         )
-        self._ensure_capacity(HEAD_BYTES + INDEX_TERM.size)
+        self._ensure_capacity(FRAME_HEADER_BYTES + INDEX_TERM.size)
         self.base = index
         self._record_compaction(self._droppable_segments(0))
 
@@ -353,7 +356,7 @@ class RaftJournal:
         previous_index = self._retained_from_index
         self._retained_from_index = index
         if previous_index not in (None, index) and self._droppable_segments(0):
-            self._ensure_capacity(HEAD_BYTES + INDEX_TERM.size)
+            self._ensure_capacity(FRAME_HEADER_BYTES + INDEX_TERM.size)
             self._record_compaction(self._droppable_segments(0))
 
     def _record_compaction(self, dropped_segments: list[Segment]) -> None:
@@ -369,7 +372,7 @@ class RaftJournal:
         """
         if all(segment.segment_id != segment_id for segment in self.segments):
             return True
-        self._ensure_capacity(HEAD_BYTES + INDEX_TERM.size)
+        self._ensure_capacity(FRAME_HEADER_BYTES + INDEX_TERM.size)
         candidates = [segment for segment in self.segments[:-1] if segment.segment_id <= segment_id]
         all_checkpointed = all(not segment.offsets or segment.stop_index <= self.base for segment in candidates)
         if not candidates or candidates[-1].segment_id < segment_id or not all_checkpointed:
@@ -386,7 +389,7 @@ class RaftJournal:
         last_index = indexes[-1] if entries else 0
         if last_index < self.committed:
             raise FailStop("a reset would lose committed entries", last=last_index, committed=self.committed)
-        nbytes = HEAD_BYTES + COUNT.size + sum(ENTRY_FRAME_BYTES + len(command) for command, _, _ in entries)
+        nbytes = FRAME_HEADER_BYTES + COUNT.size + sum(ENTRY_FRAME_BYTES + len(command) for command, _, _ in entries)
         self._ensure_capacity(nbytes)  # a reset must fit in one segment, so that recovery can discard a partial one
         self._append_record(RecordKind.RESET, COUNT.pack(len(entries)))
         self.clear_entries()
@@ -407,7 +410,7 @@ class RaftJournal:
         self.last_term = 0
 
     def _append_record(self, kind: RecordKind, payload: bytes) -> None:
-        self._ensure_capacity(HEAD_BYTES + len(payload))
+        self._ensure_capacity(FRAME_HEADER_BYTES + len(payload))
         self._append_frame(kind, payload)
         self.lsn += 1
 
@@ -415,17 +418,17 @@ class RaftJournal:
         active = self.segments[-1]
         self.seq += 1
         self._pending_buffers.append(
-            pack_head(kind, len(payload), self.seq, self.durable_seq, crc32(payload), active.salt)
+            pack_frame_header(kind, len(payload), self.seq, self.durable_seq, crc32(payload), active.salt)
         )
         self._pending_buffers.append(payload)
-        active.end += HEAD_BYTES + len(payload)
-        self._pending_bytes += HEAD_BYTES + len(payload)
+        active.end += FRAME_HEADER_BYTES + len(payload)
+        self._pending_bytes += FRAME_HEADER_BYTES + len(payload)
 
     # ------------------------------------------------------------------ segments
 
-    def _build_segment_header(self, segment_id: int, oldest_segment_id: int) -> SegmentHead:
+    def _build_segment_header(self, segment_id: int, oldest_segment_id: int) -> SegmentHeader:
         salt = int.from_bytes(self._directory.disk.entropy(4), "big")
-        return SegmentHead(
+        return SegmentHeader(
             purpose=Purpose.JOURNAL,
             flags=0,
             segment_id=segment_id,
@@ -501,18 +504,18 @@ class RaftJournal:
 
     # ------------------------------------------------------------------ making durable
 
-    def _start_write(self, segment: Segment, new_segment_header: SegmentHead | None) -> None:
+    def _start_write(self, segment: Segment, new_segment_header: SegmentHeader | None) -> None:
         self._pending_buffers = []
         self._pending_writes.append(SegmentWrite(segment, segment.end, self._pending_buffers, new_segment_header))
 
-    def flush(self) -> SyncMark | None:
+    def flush(self) -> SyncBatch | None:
         """Returns the pending records as a batch for `sync`, or None if there are none. It does no I/O or copying."""
         if not self._pending_bytes:
             return None
         if self.committed > self._committed_recorded:
             self.record_commit()
         self._last_batch_number += 1
-        batch = SyncMark(
+        batch = SyncBatch(
             self._last_batch_number,
             self.lsn,
             self.seq,
@@ -530,22 +533,22 @@ class RaftJournal:
         """Sets the callback that frees space for a segment when the disk is full. It runs on the sync thread."""
         self._directory.free_disk = free_disk
 
-    def sync(self, batch: SyncMark) -> None:
+    def sync(self, batch: SyncBatch) -> None:
         """Writes and syncs `batch` on a worker thread, one batch at a time. Raises FailStop if the disk fails."""
         self._group_sync.sync(batch)
 
-    def write(self, batch: SyncMark) -> File | None:
+    def write(self, batch: SyncBatch) -> File | None:
         """Tries to write `batch` on the event loop, and returns the file that the caller must then fdatasync.
 
         Returns None, without writing, if the batch requires `sync` instead. Raises FailStop if the disk fails.
         """
         return self._group_sync.write(batch)
 
-    def finish_write(self, batch: SyncMark, fdatasync: Callable[[], None]) -> None:
+    def finish_write(self, batch: SyncBatch, fdatasync: Callable[[], None]) -> None:
         """Completes a `write`. `fdatasync` runs or awaits the file's sync; its OSError is converted to FailStop."""
         self._group_sync.finish_write(batch, fdatasync)
 
-    def mark_durable(self, batch: SyncMark) -> None:
+    def mark_durable(self, batch: SyncBatch) -> None:
         """Marks the records of `batch` as durable. Call this on the event loop after `sync` or `finish_write`."""
         if batch.number > self._group_sync.batches_synced:
             raise InvariantViolation("a batch must be synced before it is marked durable", number=batch.number)

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 from lastgood_server.wal.checks import Corrupt, FailStop, invariant
 from lastgood_server.wal.disk import File
 from lastgood_server.wal.entry_index import Segment
-from lastgood_server.wal.frame import COUNT, HEAD_BYTES, INDEX, INDEX_TERM, RecordKind, SegmentHead
+from lastgood_server.wal.frame import COUNT, FRAME_HEADER_BYTES, INDEX, INDEX_TERM, RecordKind, SegmentHeader
 from lastgood_server.wal.segments import ScannedFrame, SegmentDirectory, SegmentScan, TornTail, wipe
 
 if TYPE_CHECKING:
@@ -48,7 +48,7 @@ class _RecordReplayer:
     def unfinished_reset(self) -> ScannedFrame | None:
         return self._reset_frame
 
-    def start_segment(self, path: str, header: SegmentHead, *, is_first: bool) -> None:
+    def start_segment(self, path: str, header: SegmentHeader, *, is_first: bool) -> None:
         """Initializes the journal from the first segment's header, or checks a later header against the replayed state.
 
         Raises Corrupt on a mismatch, which means that the segment is an older copy or belongs to another node.
@@ -64,7 +64,7 @@ class _RecordReplayer:
             expected = "a header of term {}, vote {}, base {}, last index {}".format(*replayed_state)
             raise Corrupt(path, 0, expected, "term {}, vote {}, base {}, last index {}".format(*header_state))
 
-    def _restore_from_header(self, header: SegmentHead) -> None:
+    def _restore_from_header(self, header: SegmentHeader) -> None:
         journal = self.journal
         journal.term = header.term
         journal.vote = header.vote
@@ -81,7 +81,7 @@ class _RecordReplayer:
 
     def apply(self, segment: Segment, frame: ScannedFrame) -> None:
         self.records += 1
-        self.nbytes += HEAD_BYTES + frame.header.payload_bytes
+        self.nbytes += FRAME_HEADER_BYTES + frame.header.payload_bytes
         try:
             self._apply(segment, frame)
         except (struct.error, ValueError) as error:
@@ -158,7 +158,7 @@ class _RecordReplayer:
                 raise Corrupt(segment.path, frame.offset, expected, f"entry {index} of term {term}")
         else:
             journal.first_index = index
-        segment.add(index, frame.offset, HEAD_BYTES + frame.header.payload_bytes)
+        segment.add(index, frame.offset, FRAME_HEADER_BYTES + frame.header.payload_bytes)
         if not journal.terms.values or journal.terms.values[-1] != term:
             journal.terms.set_from(index, term)
         journal.last_index = index
@@ -243,7 +243,7 @@ def _require_consecutive(directory: SegmentDirectory, ids: list[int]) -> None:
 
 
 def _replay_segment(
-    replayer: _RecordReplayer, file: File, header: SegmentHead, next_header: SegmentHead | None
+    replayer: _RecordReplayer, file: File, header: SegmentHeader, next_header: SegmentHeader | None
 ) -> TornTail | None:
     """Replays one segment. For the last one, which has no `next_header`, also syncs it and erases any torn tail."""
     journal = replayer.journal

@@ -18,18 +18,18 @@ from isal.isal_zlib import crc32
 from lastgood_server.wal.checks import Corrupt, invariant
 from lastgood_server.wal.disk import Disk, File, is_disk_full
 from lastgood_server.wal.frame import (
-    HEAD_BYTES,
+    FRAME_HEADER_BYTES,
     MAGIC,
     NO_OWNER,
     RECYCLED,
     SEGMENT_HEADER_BYTES,
     FrameHeader,
     Purpose,
-    SegmentHead,
-    pack_segment_head,
+    SegmentHeader,
+    pack_segment_header,
     read_payload,
-    unpack_head,
-    unpack_segment_head,
+    unpack_frame_header,
+    unpack_segment_header,
 )
 
 SPARE: Final = "spare"
@@ -67,14 +67,14 @@ class SegmentDirectory:
         names = [name for name in self.disk.listdir(self.directory) if name.endswith(SUFFIX)]
         return sorted(int(name[: -len(SUFFIX)], 16) for name in names)
 
-    def open(self, segment_id: int) -> tuple[File, SegmentHead]:
+    def open(self, segment_id: int) -> tuple[File, SegmentHeader]:
         """Opens a segment and checks its header. Raises Corrupt."""
         path = self.path(segment_id)
         try:
             file = self.disk.open(path)
         except FileNotFoundError:
             raise Corrupt(path, 0, "a segment", "no file") from None
-        header = unpack_segment_head(file.pread(SEGMENT_HEADER_BYTES, 0), path, self.purpose)
+        header = unpack_segment_header(file.pread(SEGMENT_HEADER_BYTES, 0), path, self.purpose)
         if header.segment_id != segment_id:
             raise Corrupt(path, 0, f"segment {segment_id}", f"segment {header.segment_id}")
         require_owner(path, header, self.owner)
@@ -82,7 +82,7 @@ class SegmentDirectory:
             require_full_length(file, header)
         return file, header
 
-    def create(self, header: SegmentHead, nbytes: int, *, durable: bool = True, bytes_min: int | None = None) -> File:
+    def create(self, header: SegmentHeader, nbytes: int, *, durable: bool = True, bytes_min: int | None = None) -> File:
         """Creates a segment of at least `nbytes`, or of `bytes_min` if the disk is full. Raises OSError (ENOSPC).
 
         Unless `durable` is set, the caller must sync the file and the directory before anything refers to the segment.
@@ -96,7 +96,7 @@ class SegmentDirectory:
             spare = self._allocate_on_full_disk(preferred_bytes if bytes_min is None else bytes_min)
         flags = header.flags | (RECYCLED if self._spare_recycled else 0)
         final_header = header._replace(flags=flags, nbytes=spare.size(), owner=self.owner)
-        spare.pwrite(pack_segment_head(final_header), 0)
+        spare.pwrite(pack_segment_header(final_header), 0)
         path = self.path(header.segment_id)
         if durable:
             spare.fdatasync()
@@ -199,13 +199,13 @@ class SegmentDirectory:
             self.is_spare_allocated = False
 
 
-def require_owner(path: str, header: SegmentHead, owner: bytes) -> None:
+def require_owner(path: str, header: SegmentHeader, owner: bytes) -> None:
     """Raises Corrupt if the segment belongs to another data directory."""
     if NO_OWNER not in (owner, header.owner) and header.owner != owner:
         raise Corrupt(path, 0, f"a segment of incarnation {owner.hex()}", f"one of {header.owner.hex()}")
 
 
-def require_full_length(file: File, header: SegmentHead) -> None:
+def require_full_length(file: File, header: SegmentHeader) -> None:
     """Raises Corrupt if a journal segment has shrunk, because the missing end may have held acknowledged records."""
     if file.size() < header.nbytes:
         raise Corrupt(file.path, file.size(), f"a file of {header.nbytes} bytes", f"its end at {file.size()}")
@@ -234,7 +234,7 @@ class SegmentScan:
     there.
     """
 
-    def __init__(self, file: File, header: SegmentHead) -> None:
+    def __init__(self, file: File, header: SegmentHeader) -> None:
         self.path = file.path
         self.header = header
         self.bytes = memoryview(file.pread(file.size(), 0))
@@ -246,13 +246,13 @@ class SegmentScan:
         salt = self.header.salt
         while True:
             offset = self.end
-            header = unpack_head(raw, offset, salt)
+            header = unpack_frame_header(raw, offset, salt)
             if header is None or header.seq != self.next_seq:
                 return
-            payload = raw[offset + HEAD_BYTES : offset + HEAD_BYTES + header.payload_bytes]
+            payload = raw[offset + FRAME_HEADER_BYTES : offset + FRAME_HEADER_BYTES + header.payload_bytes]
             if len(payload) != header.payload_bytes or crc32(payload) != header.payload_crc:
                 return
-            self.end = offset + HEAD_BYTES + header.payload_bytes
+            self.end = offset + FRAME_HEADER_BYTES + header.payload_bytes
             self.next_seq += 1
             yield ScannedFrame(offset, header, payload)
 
@@ -269,7 +269,9 @@ class SegmentScan:
         for offset, header in later_headers:
             if header.synced >= self.next_seq:  # `synced` is the highest sequence number that was durable
                 expected = f"frame {self.next_seq} (durable, says the frame {header.seq} at {offset})"
-                raise Corrupt(self.path, self.end, expected, bytes(self.bytes[self.end : self.end + HEAD_BYTES]).hex())
+                raise Corrupt(
+                    self.path, self.end, expected, bytes(self.bytes[self.end : self.end + FRAME_HEADER_BYTES]).hex()
+                )
         start = self.end if reset_offset is None else reset_offset
         if reset_seq is not None:
             invariant(
@@ -290,7 +292,7 @@ class SegmentScan:
         raw = bytes(self.bytes[start:])
         magic_offset = raw.find(MAGIC)
         while magic_offset >= 0:
-            header = unpack_head(raw, magic_offset, self.header.salt)
+            header = unpack_frame_header(raw, magic_offset, self.header.salt)
             if header is not None:
                 yield start + magic_offset, header
             magic_offset = raw.find(MAGIC, magic_offset + 1)
@@ -329,20 +331,24 @@ class SegmentVerifier:
     def verify_next(self) -> int:
         """Verifies the header or the next frames, and returns their size in bytes. Raises Corrupt or OSError."""
         if self.next_offset == 0:
-            segment_header = unpack_segment_head(self.file.pread(SEGMENT_HEADER_BYTES, 0), self.file.path, self.purpose)
+            segment_header = unpack_segment_header(
+                self.file.pread(SEGMENT_HEADER_BYTES, 0), self.file.path, self.purpose
+            )
             self.salt = segment_header.salt
             self.next_seq = segment_header.first_seq
             self.next_offset = SEGMENT_HEADER_BYTES
             return SEGMENT_HEADER_BYTES
         start = self.next_offset
         raw = self.file.pread(min(VERIFY_STEP_BYTES, self.end - start), start)
-        first_header = unpack_head(raw, 0, self.salt)
-        if first_header is not None and HEAD_BYTES + first_header.payload_bytes > len(raw):  # larger than one step
-            raw = self.file.pread(min(HEAD_BYTES + first_header.payload_bytes, self.end - start), start)
+        first_header = unpack_frame_header(raw, 0, self.salt)
+        if first_header is not None and FRAME_HEADER_BYTES + first_header.payload_bytes > len(
+            raw
+        ):  # larger than one step
+            raw = self.file.pread(min(FRAME_HEADER_BYTES + first_header.payload_bytes, self.end - start), start)
         offset = 0
         while offset < len(raw):
-            header = unpack_head(raw, offset, self.salt)
-            frame_bytes = HEAD_BYTES + header.payload_bytes if header is not None else HEAD_BYTES
+            header = unpack_frame_header(raw, offset, self.salt)
+            frame_bytes = FRAME_HEADER_BYTES + header.payload_bytes if header is not None else FRAME_HEADER_BYTES
             if offset + frame_bytes > len(raw) and offset:
                 break  # the next step reads this frame completely
             header, _ = read_payload(raw, self.file.path, start + offset, self.salt, offset)

@@ -29,17 +29,17 @@ from isal.isal_zlib import crc32
 from lastgood_server.wal.checks import Corrupt, FailStop, invariant
 from lastgood_server.wal.disk import Buffer, Disk, File, read_or_nothing
 from lastgood_server.wal.frame import (
-    HEAD_BYTES,
+    FRAME_HEADER_BYTES,
     NO_OWNER,
     SEGMENT_HEADER_BYTES,
     Purpose,
     RecordKind,
-    SegmentHead,
-    pack_head,
+    SegmentHeader,
+    pack_frame_header,
     read_intact_frames,
     read_payload,
-    unpack_head,
-    unpack_segment_head,
+    unpack_frame_header,
+    unpack_segment_header,
 )
 from lastgood_server.wal.segments import SegmentDirectory, SegmentScan, require_owner
 
@@ -82,7 +82,7 @@ class _Segment:
 
 
 @dataclass(frozen=True)
-class UndoMark:
+class UndoSyncJob:
     """The work for one `sync`: the files that must be synced to make all records before `tail` durable."""
 
     tail: int
@@ -120,12 +120,14 @@ class Extent(NamedTuple):
         """
         offset = self.position & OFFSET_MASK
         raw = read_or_nothing(self.file, min(bytes_max, self.stop - offset), offset)
-        first_header = unpack_head(raw, 0, self.salt)
-        if first_header is not None and HEAD_BYTES + first_header.payload_bytes > len(raw):
-            raw = read_or_nothing(self.file, min(HEAD_BYTES + first_header.payload_bytes, self.stop - offset), offset)
+        first_header = unpack_frame_header(raw, 0, self.salt)
+        if first_header is not None and FRAME_HEADER_BYTES + first_header.payload_bytes > len(raw):
+            raw = read_or_nothing(
+                self.file, min(FRAME_HEADER_BYTES + first_header.payload_bytes, self.stop - offset), offset
+            )
         records, bytes_read = read_intact_frames(memoryview(raw), self.salt)
         if not records:
-            raise Corrupt(self.file.path, offset, "an undo record", bytes(raw[:HEAD_BYTES]).hex())
+            raise Corrupt(self.file.path, offset, "an undo record", bytes(raw[:FRAME_HEADER_BYTES]).hex())
         if offset + bytes_read < self.stop:
             return records, self._replace(position=self.position + bytes_read)
         return records, None
@@ -174,13 +176,13 @@ class UndoLog:
 
     def append(self, record: Buffer, kind: UndoPayloadKind = UndoPayloadKind.COPY) -> int:
         """Appends a live record, without syncing it, and returns its position. Raises FailStop if a write fails."""
-        nbytes = HEAD_BYTES + len(record)
+        nbytes = FRAME_HEADER_BYTES + len(record)
         active = self._active
         if active is None or active.end + nbytes > active.capacity:
             active = self._start_segment(nbytes)
         self._seq += 1
         self._pending_buffers.append(
-            pack_head(RecordKind.UNDO, len(record), self._seq, kind, crc32(record), self._salt)
+            pack_frame_header(RecordKind.UNDO, len(record), self._seq, kind, crc32(record), self._salt)
         )
         self._pending_buffers.append(record)
         position = active.segment_id << OFFSET_BITS | active.end
@@ -253,7 +255,7 @@ class UndoLog:
         reduced_capacity = max(bytes_min, min(FULL_DISK_SEGMENT_BYTES, self.config.segment_bytes))
         invariant(capacity <= OFFSET_MASK, "segment offsets must fit in 32 bits", capacity=capacity)
         salt = int.from_bytes(self._directory.disk.entropy(4), "big")
-        header = SegmentHead(
+        header = SegmentHeader(
             purpose=Purpose.UNDO,
             flags=0,
             segment_id=segment_id,
@@ -281,16 +283,16 @@ class UndoLog:
 
     # ------------------------------------------------------------------ durability
 
-    def mark(self) -> UndoMark:
+    def mark(self) -> UndoSyncJob:
         """Flushes the buffer, and returns the work that `sync` must do to make all records so far durable."""
         self.flush()
         files = tuple(self._unsynced_files.values())
         directory_changed = self._directory_changed
         self._directory_changed = False
         self._unsynced_files = {}
-        return UndoMark(self.tail, files, directory_changed)
+        return UndoSyncJob(self.tail, files, directory_changed)
 
-    def sync(self, mark: UndoMark | None = None) -> None:
+    def sync(self, mark: UndoSyncJob | None = None) -> None:
         """Makes all records before `mark.tail` durable. If `mark` is given, this may run on any thread.
 
         Raises FailStop if the disk fails, and on every later call.
@@ -326,8 +328,8 @@ class UndoLog:
         if segment.salt is None:
             raise Corrupt(path, 0, "a segment header", "damaged")
         raw = read_or_nothing(segment.file, READ_AHEAD_BYTES, offset) if offset < segment.end else b""
-        frame_bytes = HEAD_BYTES + _payload_bytes(raw)
-        if frame_bytes > len(raw) and len(raw) >= HEAD_BYTES:
+        frame_bytes = FRAME_HEADER_BYTES + _payload_bytes(raw)
+        if frame_bytes > len(raw) and len(raw) >= FRAME_HEADER_BYTES:
             raw = read_or_nothing(segment.file, min(frame_bytes, segment.end - offset), offset)
         header, payload = read_payload(raw, path, offset, segment.salt)
         if header.kind != RecordKind.UNDO:
@@ -340,7 +342,7 @@ class UndoLog:
         if location is None:
             return b""
         file, offset, _ = location
-        return read_or_nothing(file, nbytes, offset + HEAD_BYTES + start)
+        return read_or_nothing(file, nbytes, offset + FRAME_HEADER_BYTES + start)
 
     def locate(self, position: int) -> tuple[File, int, int] | None:
         """Returns the (file, offset, salt) of a record, or None if its segment is missing or has a corrupt header."""
@@ -415,7 +417,7 @@ class UndoLog:
         if segment is None or position & OFFSET_MASK >= segment.end:
             path = self._directory.path(position >> OFFSET_BITS)
             raise Corrupt(path, position & OFFSET_MASK, "an undo record", "the end of the log")
-        segment.live_bytes += HEAD_BYTES + nbytes
+        segment.live_bytes += FRAME_HEADER_BYTES + nbytes
 
     def recount(self, live_records: Iterable[tuple[int, int]]) -> None:
         """Sets the live records, each (position, nbytes), after recovery or a snapshot transfer. Raises Corrupt."""
@@ -433,7 +435,7 @@ class UndoLog:
     def release(self, position: int, nbytes: int) -> None:
         """Counts the record of `nbytes` at `position` as dead. It stays readable until its segment is dropped."""
         segment = self._segments[position >> OFFSET_BITS]
-        segment.live_bytes -= HEAD_BYTES + nbytes
+        segment.live_bytes -= FRAME_HEADER_BYTES + nbytes
         invariant(
             segment.live_bytes >= 0,
             "a record must not be released twice",
@@ -526,10 +528,10 @@ class UndoLog:
         self._directory.close()
 
 
-def _read_segment_header(file: File, segment_id: int, owner: bytes) -> SegmentHead | None:
+def _read_segment_header(file: File, segment_id: int, owner: bytes) -> SegmentHeader | None:
     """Returns a segment's header, or None if it is corrupt or belongs to another segment or data directory."""
     try:
-        header = unpack_segment_head(file.pread(SEGMENT_HEADER_BYTES, 0), file.path, Purpose.UNDO)
+        header = unpack_segment_header(file.pread(SEGMENT_HEADER_BYTES, 0), file.path, Purpose.UNDO)
         require_owner(file.path, header, owner)
     except Corrupt:
         return None
@@ -538,4 +540,4 @@ def _read_segment_header(file: File, segment_id: int, owner: bytes) -> SegmentHe
 
 def _payload_bytes(raw: bytes) -> int:
     """Returns the unverified payload length from a frame header, or 0 if `raw` is too short."""
-    return int.from_bytes(raw[4:8], "big") if len(raw) >= HEAD_BYTES else 0
+    return int.from_bytes(raw[4:8], "big") if len(raw) >= FRAME_HEADER_BYTES else 0

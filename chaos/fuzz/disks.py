@@ -22,7 +22,13 @@ from lastgood_server.cluster.transfer.progress_file import (
 )
 from lastgood_server.node.checkpoint.verify import inspect_journal
 from lastgood_server.wal.checks import Corrupt, invariant
-from lastgood_server.wal.frame import SEGMENT_HEADER_BYTES, Purpose, SegmentHead, pack_head, pack_segment_head
+from lastgood_server.wal.frame import (
+    SEGMENT_HEADER_BYTES,
+    Purpose,
+    SegmentHeader,
+    pack_frame_header,
+    pack_segment_header,
+)
 from lastgood_server.wal.journal import JournalConfig, RaftJournal
 
 JOURNAL_CONFIG: Final = JournalConfig(bytes_max=32768, segment_bytes=8192)
@@ -57,18 +63,18 @@ def journal_segment_sealed(raw: bytes) -> None:
     The input is a sequence of records: kind u8, last synced record u8, payload size u8, payload.
     """
     # This is the first segment of an empty journal, with no term or vote.
-    header = SegmentHead(int(Purpose.JOURNAL), 0, 1, SALT, 1, 1, 0, 0, 0, 0, None)
-    segment = bytearray(pack_segment_head(header))
+    header = SegmentHeader(int(Purpose.JOURNAL), 0, 1, SALT, 1, 1, 0, 0, 0, 0, None)
+    segment = bytearray(pack_segment_header(header))
     seq = 1
     offset = 0
     # The margin of 300 bytes fits the largest frame: a header and 255 bytes of payload.
-    while offset + 3 <= len(raw) and len(segment) < JOURNAL_CONFIG.segment_size - 300:
+    while offset + 3 <= len(raw) and len(segment) < JOURNAL_CONFIG.effective_segment_bytes - 300:
         kind, synced_seq, size = raw[offset : offset + 3]
         payload = raw[offset + 3 : offset + 3 + size]
-        segment += pack_head(kind, len(payload), seq, min(synced_seq, seq), crc32(payload), SALT) + payload
+        segment += pack_frame_header(kind, len(payload), seq, min(synced_seq, seq), crc32(payload), SALT) + payload
         seq += 1
         offset += 3 + size
-    _open_journal(bytes(segment.ljust(JOURNAL_CONFIG.segment_size, b"\0")), has_valid_checksums=True)
+    _open_journal(bytes(segment.ljust(JOURNAL_CONFIG.effective_segment_bytes, b"\0")), has_valid_checksums=True)
     invariant(len(segment) >= SEGMENT_HEADER_BYTES, "the segment must include its header")
 
 
@@ -87,7 +93,7 @@ def progress_file(raw: bytes) -> None:
             kind, size = raw[offset : offset + 2]
             payload = raw[offset + 2 : offset + 2 + size]
             seq += 1
-            content += pack_head(kind, len(payload), seq, 0, crc32(payload), SALT) + payload
+            content += pack_frame_header(kind, len(payload), seq, 0, crc32(payload), SALT) + payload
             offset += 2 + size
     disk = SimDisk()
     disk.makedirs("/t")

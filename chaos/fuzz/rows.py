@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import Final
 
 from lastgood_server.node.checkpoint.rows import (
-    CheckpointHead,
+    CheckpointHeader,
     SnapshotRow,
     SpaceRow,
     WindowRow,
@@ -28,7 +28,7 @@ from lastgood_server.wal.checks import Corrupt, invariant
 
 FILE_PATH: Final = "p"
 ROW_TYPES: Final = (
-    CheckpointHead,
+    CheckpointHeader,
     SpaceRow,
     SnapshotRow,
     WindowRow,

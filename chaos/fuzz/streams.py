@@ -14,19 +14,19 @@ from lastgood_server.tools.backups.documents import (
     Backup,
     DeletionMark,
     Intent,
+    append_document_checksum,
     decode_document,
     parse_utc_time,
-    seal_document,
 )
 from lastgood_server.tools.streams.format import (
     END_FRAME,
-    HEAD_FRAME,
+    HEADER_FRAME,
     PAGES_FRAME,
     DamagedStream,
     PageFrame,
     StreamDecoder,
-    StreamHead,
-    encode_head,
+    StreamHeader,
+    encode_stream_header,
     seal_frame,
     split_frames,
     stream_id,
@@ -35,7 +35,7 @@ from lastgood_server.tools.streams.page_selection import decode_rows
 from lastgood_server.tools.streams.resume_tokens import BadToken, parse_token
 from lastgood_server.wal.checks import invariant
 
-VALID_HEADER = StreamHead("a", 1, 1, None, 1, 1, "", 4096, 9 * 4096 - 5, bytes(16), None, 3, {})
+VALID_HEADER = StreamHeader("a", 1, 1, None, 1, 1, "", 4096, 9 * 4096 - 5, bytes(16), None, 3, {})
 
 
 def _decode_frames(decoder: StreamDecoder, raw: bytes) -> None:
@@ -65,10 +65,10 @@ def snapshot_stream_sealed(raw: bytes) -> None:
     if len(raw) < 8:
         return
     kind, codec, frame_number, run_count = struct.unpack(">BBHB", raw[:5])
-    kind = (HEAD_FRAME, PAGES_FRAME, END_FRAME)[kind % 3]
+    kind = (HEADER_FRAME, PAGES_FRAME, END_FRAME)[kind % 3]
     uncompressed_bytes = int.from_bytes(raw[5:8], "big")
-    preceding_frame = b"" if kind == HEAD_FRAME else encode_head(VALID_HEADER)
-    identity = bytes(16) if kind == HEAD_FRAME else stream_id(VALID_HEADER)
+    preceding_frame = b"" if kind == HEADER_FRAME else encode_stream_header(VALID_HEADER)
+    identity = bytes(16) if kind == HEADER_FRAME else stream_id(VALID_HEADER)
     frame_parts = seal_frame(kind, PageCodec(codec % 3), frame_number, run_count, uncompressed_bytes, identity, raw[8:])
     _decode_frames(StreamDecoder(), preceding_frame + b"".join(frame_parts))
 
@@ -100,7 +100,7 @@ def backup_document(raw: bytes) -> None:
     document_types: dict[bytes, type[Backup | Intent | DeletionMark]] = {b"\1": Intent, b"\2": DeletionMark}
     name = "spaces/a/20260120T010000Z-00000001/backup.json"
     try:
-        document = decode_document(name, seal_document(raw[1:]), document_types.get(raw[:1], Backup))
+        document = decode_document(name, append_document_checksum(raw[1:]), document_types.get(raw[:1], Backup))
         parse_utc_time(document.created if isinstance(document, Backup) else document.begun)
     except DamagedStream:
         return

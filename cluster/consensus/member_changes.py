@@ -32,7 +32,7 @@ from lastgood_server.node.log.members import MEMBERS_MAX, Configuration, MemberR
 PREVIOUS_CHANGE_PENDING: Final = NotSubmitted("the change before is not committed yet")
 
 
-class Changes:
+class MembershipChanger:
     """Adds, updates and removes members.
 
     Each `done` callback receives EntryCommitted once the change is committed, or else the reason for the failure.

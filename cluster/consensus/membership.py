@@ -27,8 +27,8 @@ from lastgood_server.cluster.consensus.engine import RaftRole
 from lastgood_server.cluster.consensus.progress import Progress
 from lastgood_server.cluster.consensus.proposals import Proposals
 from lastgood_server.node.log.commands import (
-    CONFIGURE_HEAD,
-    RAISE_HEAD,
+    CONFIGURE_COMMAND_PREFIX,
+    RAISE_LEVEL_COMMAND_PREFIX,
     BadCommand,
     InitCluster,
     configuration_of,
@@ -40,7 +40,7 @@ from lastgood_server.node.log.members import Configuration, MemberRecord
 from lastgood_server.wal.checks import FailStop, invariant
 
 # The first bytes of the commands that take effect as soon as they are appended.
-EFFECTIVE_ON_APPEND: Final = (CONFIGURE_HEAD, RAISE_HEAD)
+EFFECTIVE_ON_APPEND: Final = (CONFIGURE_COMMAND_PREFIX, RAISE_LEVEL_COMMAND_PREFIX)
 
 
 class SecondCluster(Exception):

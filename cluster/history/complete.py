@@ -84,7 +84,7 @@ class ClusterHistory:
 
     async def own_coverage(self, uid: int, low: int, high: int) -> Coverage:
         """Returns the parts of a range that are in neither the undo log nor the archive of this node."""
-        high = min(high, self._machine.of_versions.undo_from_lvc(uid, high))
+        high = min(high, self._machine.version_reader.undo_from_lvc(uid, high))
         if low >= high or is_same_state(low, high):
             return Coverage([], is_final=True, oldest_lvc=low)
         if self._archivist is None or not self._archivist.is_enabled:

@@ -97,7 +97,7 @@ class GetSamples(_Query):
     with_rows: bool
 
 
-class SampleFacts(NamedTuple):
+class SampleMetadata(NamedTuple):
     """The metadata of a sampled state. `leaves` contains the leaf numbers of its page table."""
 
     epoch: int
@@ -109,7 +109,7 @@ class SampleFacts(NamedTuple):
 class GetSample(_Query):
     """Requests the metadata of the sample of version `lvc`."""
 
-    response = SampleFacts
+    response = SampleMetadata
     uid: int
     lvc: int
 

@@ -57,7 +57,7 @@ def _make_offers(
 def _read_sample(state: StateRef, query: messages.GetSample | messages.GetPages) -> object:
     """Returns the metadata of a sample, or the requested pages that differ from those of the requester."""
     if isinstance(query, messages.GetSample):
-        return messages.SampleFacts(state.epoch, state.size, state.checksum(), sorted(state.leaves))
+        return messages.SampleMetadata(state.epoch, state.size, state.checksum(), sorted(state.leaves))
     digests = enumerate(query.digests, query.first)
     return {page: bytes(state.page(page)) for page, digest in digests if page_digest(state.page(page)) != digest}
 
@@ -119,15 +119,15 @@ class HistoryServer:
 
     def _has_applied_version(self, uid: int, lvc: int) -> bool:
         """Returns whether this node has applied version `lvc`. It may lag behind the requesting member."""
-        key = self._machine.of_versions.key_of(uid)
-        version = None if key is None else self._machine.of_versions.current_version(key)
+        key = self._machine.version_reader.key_of(uid)
+        version = None if key is None else self._machine.version_reader.current_version(key)
         if version is None:
             return False
         _, _, current_lvc = version
         return current_lvc >= lvc
 
     async def _read_steps(self, query: messages.GetSteps) -> list[ReverseDelta] | None:
-        if (key := self._machine.of_versions.key_of(query.uid)) is None:
+        if (key := self._machine.version_reader.key_of(query.uid)) is None:
             return None
         pinned = await self._reads.pin_local_version(key, query.lvc)
         if pinned.uid != query.uid:

@@ -27,7 +27,7 @@ from lastgood_server.node.checkpoint.recovery import (
     open_storage,
     verify_heap_sample,
 )
-from lastgood_server.node.checkpoint.store import CheckpointTarget
+from lastgood_server.node.checkpoint.store import CheckpointBackend
 from lastgood_server.node.log.commands import COMMAND_BYTES_MAX
 from lastgood_server.node.log.levels import THIS_BUILD, Build
 from lastgood_server.node.machine import StateMachine
@@ -54,7 +54,7 @@ class StorageSystem:
     disk: Disk
     now: Callable[[], float]  # monotonic seconds
     work_ms: Callable[[], float]  # a clock with an arbitrary origin, which times the slices of apply
-    open_store: Callable[..., CheckpointTarget]
+    open_store: Callable[..., CheckpointBackend]
     heap_options: dict[str, Any]
     build: Build = THIS_BUILD
 

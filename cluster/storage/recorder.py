@@ -28,7 +28,14 @@ from typing import Any, Final, TypeVar
 from lastgood_server.cluster.storage.archive_thread import ArchiveThread, ChangeTracker, log_ms
 from lastgood_server.node.archive.deltas import I64
 from lastgood_server.node.archive.gaps import Gap
-from lastgood_server.node.archive.records import NO_RECORDS, NO_UID, HeadReader, LogReader, RecordCollector, Records
+from lastgood_server.node.archive.records import (
+    NO_RECORDS,
+    NO_UID,
+    ChangeMetadataReader,
+    LogReader,
+    RecordCollector,
+    Records,
+)
 from lastgood_server.node.archive.retention_tiers import FOREVER_MS, MINUTE_MS
 from lastgood_server.node.archive.run import NewestVersion
 from lastgood_server.node.archive.run_lookup import newest_in
@@ -237,7 +244,9 @@ class Recorder:
         if self._uids_being_written is None or self._registry is not self._machine.registry:
             return True
         return (
-            uid in self._uids_being_written or uid in self._change_tracker.unwritten or self._machine.is_unrecorded(uid)
+            uid in self._uids_being_written
+            or uid in self._change_tracker.unwritten
+            or self._machine.has_uncollected_changes(uid)
         )
 
     def is_gapless_since(self, at_ms: int) -> bool:
@@ -299,7 +308,7 @@ class Recorder:
             ):
                 return NO_RECORDS.heads
             held_cursor = self._undo.follow(self._cursor.position)  # retains the records even if the period ends
-            reader = HeadReader()
+            reader = ChangeMetadataReader()
             await self._read(reader, held_cursor.position, self._thread.do)
             return await self._thread.do(reader.heads)
 

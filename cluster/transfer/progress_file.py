@@ -30,7 +30,7 @@ from lastgood_server.node.pages.digest import DIGEST_BYTES
 from lastgood_server.node.pages.heap import U8, U32
 from lastgood_server.wal.checks import Corrupt, invariant
 from lastgood_server.wal.disk import Disk, File, is_disk_full, read_or_nothing
-from lastgood_server.wal.frame import HEAD_BYTES, pack_head, read_payload, unpack_head
+from lastgood_server.wal.frame import FRAME_HEADER_BYTES, pack_frame_header, read_payload, unpack_frame_header
 
 MAGIC: Final = b"LGTP"
 VERSION: Final = 1
@@ -190,8 +190,12 @@ class ProgressFile:
         self._record_count = 0
         while self.nbytes < file_bytes:
             salt = self._salt & 0xFFFFFFFF
-            peeked_header = unpack_head(self.read(self.nbytes, HEAD_BYTES), 0, salt)
-            raw = self.read(self.nbytes, HEAD_BYTES + peeked_header.payload_bytes) if peeked_header is not None else b""
+            peeked_header = unpack_frame_header(self.read(self.nbytes, FRAME_HEADER_BYTES), 0, salt)
+            raw = (
+                self.read(self.nbytes, FRAME_HEADER_BYTES + peeked_header.payload_bytes)
+                if peeked_header is not None
+                else b""
+            )
             try:
                 header, payload = read_payload(raw, self.path, self.nbytes, salt)
             except Corrupt:
@@ -201,9 +205,9 @@ class ProgressFile:
             kind = ProgressRecord(header.kind)
             if kind is ProgressRecord.CHUNK:
                 payload = memoryview(bytes(payload[:DIGEST_BYTES]))
-            records.append(LoadedRecord(kind, payload, self.nbytes + HEAD_BYTES, header.payload_bytes))
+            records.append(LoadedRecord(kind, payload, self.nbytes + FRAME_HEADER_BYTES, header.payload_bytes))
             self._record_count += 1
-            self.nbytes += HEAD_BYTES + header.payload_bytes
+            self.nbytes += FRAME_HEADER_BYTES + header.payload_bytes
         return records
 
     def append(self, kind: ProgressRecord, *parts: bytes) -> int:
@@ -220,9 +224,9 @@ class ProgressFile:
         offsets = []
         end_offset = self.nbytes
         for seq, payload in enumerate(payloads, self._record_count + 1):
-            parts += pack_head(kind, len(payload), seq, 0, crc32(payload), self._salt & 0xFFFFFFFF), payload
-            offsets.append(end_offset + HEAD_BYTES)
-            end_offset += HEAD_BYTES + len(payload)
+            parts += pack_frame_header(kind, len(payload), seq, 0, crc32(payload), self._salt & 0xFFFFFFFF), payload
+            offsets.append(end_offset + FRAME_HEADER_BYTES)
+            end_offset += FRAME_HEADER_BYTES + len(payload)
         try:
             file.pwritev(parts, self.nbytes)
         except OSError as error:

@@ -19,7 +19,7 @@ import numpy as np
 import zstandard
 
 from lastgood_server.node.archive import blocks
-from lastgood_server.node.archive.blocks import Block, Encoded, Entry
+from lastgood_server.node.archive.blocks import Block, BlockRun, Encoded
 from lastgood_server.node.archive.deltas import BrokenDelta
 from lastgood_server.node.archive.records import (
     AT_MS,
@@ -82,12 +82,12 @@ class Draft(NamedTuple):
 
 def encode_drafts(drafts: Sequence[Draft], compressor: zstandard.ZstdCompressor) -> Encoded:
     """Encodes runs of the same tier as one block."""
-    entries = [Entry(run.uid, run.lvc, len(records.heads), epoch, state) for run, epoch, state, records in drafts]
+    entries = [BlockRun(run.uid, run.lvc, len(records.heads), epoch, state) for run, epoch, state, records in drafts]
     changes = concatenate([draft.records for draft in drafts if draft.records is not NO_RECORDS])
     return blocks.encode(entries, changes, compressor)
 
 
-def draft_of(run: Run, records: Records, state: bytes | None, *, has_images: bool, prefix_bytes: int) -> Draft:
+def make_draft(run: Run, records: Records, state: bytes | None, *, has_images: bool, prefix_bytes: int) -> Draft:
     """Creates the draft of a run from the before-images that are worth storing, and sets the run's tier and flags.
 
     `state` holds the first `prefix_bytes` of the state after the changes. With `has_images`, the before-images beyond
@@ -127,7 +127,7 @@ def draft_of(run: Run, records: Records, state: bytes | None, *, has_images: boo
 def without_large_images(draft: Draft) -> Draft:
     """Drops the before-images that lie beyond the stored prefix of the state."""
     prefix_bytes = prefix_bytes_of(draft.records.heads)
-    return draft_of(draft.run, draft.records, draft.state, has_images=False, prefix_bytes=prefix_bytes)
+    return make_draft(draft.run, draft.records, draft.state, has_images=False, prefix_bytes=prefix_bytes)
 
 
 def slice_draft(draft: Draft, low: int, high: int) -> Draft:
@@ -151,7 +151,7 @@ def slice_draft(draft: Draft, low: int, high: int) -> Draft:
     changes = records.take(np.arange(start, stop))
     part = Run.of(changes.heads, int(heads[start - 1, AT_MS]) if start else run.since_ms)
     part.streak = 0 if start else run.streak
-    return draft_of(part, changes, state, has_images=bool(run.flags & HAS_IMAGES), prefix_bytes=prefix_bytes)
+    return make_draft(part, changes, state, has_images=bool(run.flags & HAS_IMAGES), prefix_bytes=prefix_bytes)
 
 
 def _slice_thinned(draft: Draft, low: int, high: int) -> Draft:

@@ -24,7 +24,7 @@ from lastgood_server.node.checkpoint.ballast import Ballast
 from lastgood_server.node.checkpoint.content_digest import ContentDigest
 from lastgood_server.node.checkpoint.ledger import CheckpointPlan, Ledger
 from lastgood_server.node.checkpoint.rows import U64_PAIR, WINDOW, WindowRow, decode, unseal
-from lastgood_server.node.checkpoint.store import CheckpointDiskFull, CheckpointTarget, no_fault
+from lastgood_server.node.checkpoint.store import CheckpointBackend, CheckpointDiskFull, no_fault
 from lastgood_server.node.machine import StateMachine
 from lastgood_server.node.state.image import Base, FrozenState
 from lastgood_server.node.state.packed import AnyImage, Packed
@@ -33,7 +33,7 @@ from lastgood_server.node.state.registry import Registry
 from lastgood_server.node.undo.compaction import UndoCompactor
 from lastgood_server.node.undo.record import without_holes
 from lastgood_server.wal.checks import FailStop, invariant
-from lastgood_server.wal.undo_log import OFFSET_BITS, UndoLog, UndoMark
+from lastgood_server.wal.undo_log import OFFSET_BITS, UndoLog, UndoSyncJob
 
 Task = Callable[[], None]
 
@@ -47,7 +47,7 @@ class Storage:
     `base` identifies the newest durable checkpoint. `recovered` holds its state until a machine has taken it over.
     """
 
-    store: CheckpointTarget
+    store: CheckpointBackend
     undo: UndoLog
     ballast: Ballast  # the emergency reserve of disk space
     ledger: Ledger  # the index of the rows in `store`
@@ -59,7 +59,7 @@ class CheckpointRun:
     """A checkpoint, or an install, that is being written."""
 
     def __init__(
-        self, frozen: FrozenState, base: Base, mark: UndoMark, dead_segments: list[int], started_ms: float
+        self, frozen: FrozenState, base: Base, mark: UndoSyncJob, dead_segments: list[int], started_ms: float
     ) -> None:
         self.frozen = frozen
         self.base = base  # the log position and digest that identify this checkpoint

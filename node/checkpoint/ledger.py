@@ -15,7 +15,7 @@ from typing import Final
 
 from lastgood_server.node.checkpoint.rows import (
     CHECKPOINT_VERSION,
-    HEAD_KEY,
+    HEADER_KEY,
     HEAP_VERSION,
     LEAF,
     RETAINED,
@@ -26,7 +26,7 @@ from lastgood_server.node.checkpoint.rows import (
     U64,
     U64_PAIR,
     WINDOW,
-    CheckpointHead,
+    CheckpointHeader,
     SnapshotRow,
     SpaceRow,
     WindowRow,
@@ -268,7 +268,7 @@ class CheckpointPlan:
         frozen = self.frozen
         for replicated_table in REPLICATED:
             yield replicated_table.name, _replicated_rows(replicated_table, frozen.tables[replicated_table.name])
-        header = CheckpointHead(
+        header = CheckpointHeader(
             checkpoint_version=CHECKPOINT_VERSION,
             heap_version=HEAP_VERSION,
             index=base.index,
@@ -280,7 +280,7 @@ class CheckpointPlan:
             next_leaf_id=self.next_leaf_id,
             meta=frozen.meta,
         )
-        yield STATE, [(HEAD_KEY, seal(HEAD_KEY, encode(header)))]
+        yield STATE, [(HEADER_KEY, seal(HEADER_KEY, encode(header)))]
 
     def _leaf_rows(self) -> Iterator[Row]:
         for leaf_id, leaf in self.new_leaves.values():

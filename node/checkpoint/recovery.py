@@ -36,7 +36,7 @@ from lastgood_server.node.checkpoint.ledger import (
 from lastgood_server.node.checkpoint.rows import (
     CHECKPOINT_VERSION,
     CRC,
-    HEAD_KEY,
+    HEADER_KEY,
     HEAP_VERSION,
     LEAF,
     RETAINED,
@@ -47,7 +47,7 @@ from lastgood_server.node.checkpoint.rows import (
     U64,
     U64_PAIR,
     WINDOW,
-    CheckpointHead,
+    CheckpointHeader,
     SnapshotRow,
     SpaceRow,
     WindowRow,
@@ -60,7 +60,7 @@ from lastgood_server.node.checkpoint.rows import (
     unpack_table,
     unseal,
 )
-from lastgood_server.node.checkpoint.store import CheckpointStore, CheckpointTarget, no_fault
+from lastgood_server.node.checkpoint.store import CheckpointBackend, CheckpointStore, no_fault
 from lastgood_server.node.log.levels import THIS_BUILD, Build, require_level
 from lastgood_server.node.pages.digest_table import DigestTable
 from lastgood_server.node.pages.heap import U8, U32, Heap, HeapSet
@@ -101,7 +101,7 @@ def open_storage(
     checkpoint_folder: str | None = None,
     owner: bytes = NO_OWNER,
     fault: Callable[[str], None] = no_fault,
-    open_store: Callable[..., CheckpointTarget] = CheckpointStore,
+    open_store: Callable[..., CheckpointBackend] = CheckpointStore,
     build: Build = THIS_BUILD,
 ) -> Storage:
     """Opens the checkpoint, heaps and undo log in `directory`, at the newest durable checkpoint.
@@ -137,7 +137,7 @@ def open_storage(
     return storage
 
 
-def _recover_storage(store: CheckpointTarget, undo: UndoLog, ballast: Ballast, heaps: HeapSet) -> Storage:
+def _recover_storage(store: CheckpointBackend, undo: UndoLog, ballast: Ballast, heaps: HeapSet) -> Storage:
     checkpoint = load_checkpoint(store, heaps)
     if checkpoint is None:
         undo.truncate_to(0)
@@ -155,7 +155,7 @@ def _recover_storage(store: CheckpointTarget, undo: UndoLog, ballast: Ballast, h
     return Storage(store, undo, ballast, checkpoint.ledger, base, checkpoint.frozen)
 
 
-def _check_owner(store: CheckpointTarget, owner: bytes) -> None:
+def _check_owner(store: CheckpointBackend, owner: bytes) -> None:
     """Raises Corrupt if the checkpoint belongs to another data directory.
 
     The slot numbers in a checkpoint are meaningful only for the heaps of its own data directory.
@@ -185,12 +185,12 @@ def verify_heap_sample(heaps: HeapSet) -> None:
 
 @dataclass
 class LoadedCheckpoint:
-    header: CheckpointHead
+    header: CheckpointHeader
     frozen: FrozenState
     ledger: Ledger
 
 
-def load_checkpoint(store: CheckpointTarget, heaps: HeapSet) -> LoadedCheckpoint | None:
+def load_checkpoint(store: CheckpointBackend, heaps: HeapSet) -> LoadedCheckpoint | None:
     """Loads the stored state, whose leaves reference slots in `heaps`. Returns None if there is no checkpoint."""
     was_gc_enabled = gc.isenabled()
     gc.disable()  # the loaded objects are long-lived, so the collector would scan them repeatedly for nothing
@@ -201,12 +201,12 @@ def load_checkpoint(store: CheckpointTarget, heaps: HeapSet) -> LoadedCheckpoint
             gc.enable()
 
 
-def read_header(store: CheckpointTarget) -> CheckpointHead | None:
+def read_header(store: CheckpointBackend) -> CheckpointHeader | None:
     """Returns the checkpoint's header, or None if there is none. Raises Corrupt for an unknown format version."""
-    header_row = store.get(STATE, HEAD_KEY)
+    header_row = store.get(STATE, HEADER_KEY)
     if header_row is None:
         return None
-    header: CheckpointHead = decode(unseal(store.path, STATE, HEAD_KEY, header_row), CheckpointHead, store.path)
+    header: CheckpointHeader = decode(unseal(store.path, STATE, HEADER_KEY, header_row), CheckpointHeader, store.path)
     if (header.checkpoint_version, header.heap_version) != (CHECKPOINT_VERSION, HEAP_VERSION):
         expected = f"checkpoint version {CHECKPOINT_VERSION}, heap version {HEAP_VERSION}"
         raise Corrupt(store.path, 0, expected, f"{header.checkpoint_version}, {header.heap_version}")
@@ -216,7 +216,7 @@ def read_header(store: CheckpointTarget) -> CheckpointHead | None:
 class _CheckpointLoader:
     """Reads all tables of a checkpoint."""
 
-    def __init__(self, store: CheckpointTarget, heaps: HeapSet) -> None:
+    def __init__(self, store: CheckpointBackend, heaps: HeapSet) -> None:
         self.store = store
         self.heaps = heaps
         self.ledger = Ledger()

@@ -37,7 +37,7 @@ TABLES: Final = (STATE, LEAF, SPACE, SNAPSHOT, RETAINED, WINDOW, *(table.name fo
 # Checkpoints from older releases lack these tables.
 OPTIONAL_TABLES: Final = frozenset(table.name for table in REPLICATED if table.level > 1)
 
-HEAD_KEY: Final = b"head"
+HEADER_KEY: Final = b"head"
 U64: Final = Layout(">Q")
 U64_PAIR: Final = Layout(">QQ")
 CRC: Final = Layout(">I")
@@ -50,7 +50,7 @@ _LEAF_ID: Final = Layout("<Q")
 SMALL_TABLE_LEAVES: Final = 64  # up to this number of leaves, plain Python is faster than NumPy
 
 
-class CheckpointHead(msgspec.Struct, array_like=True, frozen=True):
+class CheckpointHeader(msgspec.Struct, array_like=True, frozen=True):
     """Identifies the state in a checkpoint. `undo_tail` is the end of the undo log at that state."""
 
     checkpoint_version: int

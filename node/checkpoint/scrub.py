@@ -23,7 +23,7 @@ from lastgood_server.node.undo.record import without_holes
 from lastgood_server.node.undo.window import UndoBook
 from lastgood_server.wal.checks import Corrupt
 from lastgood_server.wal.disk import File
-from lastgood_server.wal.frame import HEAD_BYTES, Purpose, read_payload
+from lastgood_server.wal.frame import FRAME_HEADER_BYTES, Purpose, read_payload
 from lastgood_server.wal.journal import RaftJournal
 from lastgood_server.wal.segments import SegmentVerifier
 from lastgood_server.wal.undo_log import UndoLog
@@ -231,7 +231,7 @@ def _is_readable(record: _RecordRef, location: _RecordLocation | None) -> bool:
     _, _, size = record
     file, offset, salt = location
     try:
-        _, payload = read_payload(file.pread(HEAD_BYTES + size, offset), file.path, offset, salt)
+        _, payload = read_payload(file.pread(FRAME_HEADER_BYTES + size, offset), file.path, offset, salt)
     except (Corrupt, OSError):
         return False
     return len(payload) == size

@@ -43,7 +43,7 @@ class Writer(Protocol):
     def __call__(self) -> Iterable[tuple[str, Iterable[Row] | None]]: ...
 
 
-class CheckpointTarget(Protocol):
+class CheckpointBackend(Protocol):
     """The interface shared by `CheckpointStore` and its replacement in simulations."""
 
     path: str

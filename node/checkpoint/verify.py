@@ -52,7 +52,7 @@ from lastgood_server.node.undo.record import Pieces
 from lastgood_server.node.undo.window import Blob, UndoBook
 from lastgood_server.wal.checks import Corrupt
 from lastgood_server.wal.disk import Disk, File, read_or_nothing
-from lastgood_server.wal.frame import HEAD_BYTES, Purpose, SegmentHead, read_payload, unpack_segment_head
+from lastgood_server.wal.frame import FRAME_HEADER_BYTES, Purpose, SegmentHeader, read_payload, unpack_segment_header
 from lastgood_server.wal.segments import SUFFIX, SegmentScan, TornTail, require_full_length
 from lastgood_server.wal.undo_log import UndoConfig, UndoLog
 
@@ -293,7 +293,7 @@ def inspect_journal(disk: Disk, directory: str) -> VerifyReport:
     if not disk.exists(directory):
         return report
     names = [name for name in disk.listdir(directory) if name.endswith(SUFFIX)]
-    segments: list[tuple[File, SegmentHead | None]] = [
+    segments: list[tuple[File, SegmentHeader | None]] = [
         _open_segment(disk, f"{directory}/{name}", report) for name in names
     ]
     expected_id: int | None = None
@@ -313,11 +313,11 @@ def inspect_journal(disk: Disk, directory: str) -> VerifyReport:
     return report
 
 
-def _open_segment(disk: Disk, path: str, report: VerifyReport) -> tuple[File, SegmentHead | None]:
+def _open_segment(disk: Disk, path: str, report: VerifyReport) -> tuple[File, SegmentHeader | None]:
     report.journal_segments += 1
     file = disk.open(path)
     try:
-        header = unpack_segment_head(file.pread(HEADER_READ_BYTES, 0), path, Purpose.JOURNAL)
+        header = unpack_segment_header(file.pread(HEADER_READ_BYTES, 0), path, Purpose.JOURNAL)
         require_full_length(file, header)
         return file, header
     except Corrupt as error:
@@ -326,14 +326,14 @@ def _open_segment(disk: Disk, path: str, report: VerifyReport) -> tuple[File, Se
 
 
 def _verify_segment(
-    file: File, header: SegmentHead, next_header: SegmentHead | None, *, is_last: bool, report: VerifyReport
+    file: File, header: SegmentHeader, next_header: SegmentHeader | None, *, is_last: bool, report: VerifyReport
 ) -> None:
     """Verifies all frames of a segment. After a corrupt frame, it continues at the next intact one."""
     scan = SegmentScan(file, header)
     while True:
         for frame in scan:
             report.journal_frames += 1
-            report.journal_bytes += HEAD_BYTES + len(frame.payload)
+            report.journal_bytes += FRAME_HEADER_BYTES + len(frame.payload)
         if is_last:
             try:
                 report.torn = scan.check_end()

@@ -15,7 +15,7 @@ HOUR_MS = 3_600_000
 # The lifetime of the idempotency keys that nodes derive for saves. With `key_ttl_ms`, a few hundred saves per second
 # would fill the table.
 PUT_KEY_TTL_MS: Final = 300_000
-SPACES_MAX_FIRST = 100_000  # The default below level PACKED_SPACES.
+LEGACY_SPACES_MAX = 100_000  # The default below level PACKED_SPACES.
 SPACES_MAX = 10_000_000  # The default from that level on.
 
 
@@ -32,7 +32,7 @@ class StateLimits(msgspec.Struct, frozen=True):
     stage_bytes_max: int = 256 << 20  # The total size of the staged parts of all transactions.
     stage_ttl_ms: int = 600_000
     events_max: int = 10_000  # Retained snapshot events, and separately all other events.
-    spaces_max: int = SPACES_MAX_FIRST
+    spaces_max: int = LEGACY_SPACES_MAX
     chain_max: int = 64  # A longer chain of incremental snapshots makes a new baseline due.
     tx_bytes_max: int = 64 << 20
     tx_ranges_max: int = 1_024

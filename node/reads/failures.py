@@ -35,7 +35,7 @@ def predict_apply_failure(
     bulk = registry.bulk
     open_updates = registry.updates.open
     expiring_updates = (update for update in open_updates.values() if update.due_ms <= now_ms + DUE_SOON_MS)
-    rows_for_expiry = sum(len(bulk.of_update(update.id)) for update in expiring_updates)
+    rows_for_expiry = sum(len(bulk.snapshot_seqs_for_update(update.id)) for update in expiring_updates)
     needed_rows = bulk_rows_needed(registry, operation) + in_flight + rows_for_expiry
     if needed_rows > bulk.remaining_capacity(open_updates):
         return "keeping more open updates, pinned snapshots and rolled-back prefixes"
@@ -70,7 +70,7 @@ def bulk_rows_needed(registry: Registry, operation: ops.LogOperation) -> int:
         case ops.GrowUpdateOp():
             return 4
         case ops.ConfirmUpdateOp() | ops.AbortUpdateOp():
-            return len(registry.bulk.of_update(operation.update))
+            return len(registry.bulk.snapshot_seqs_for_update(operation.update))
         case ops.RollbackSpacesOp():  # each target, its undo snapshot and its `BulkEnd`, plus one fence
             return 3 * max(1, len(_target_snapshots(registry, operation))) + 1
         case ops.ReplaceSpacesOp():
@@ -92,4 +92,4 @@ def _target_snapshots(registry: Registry, request: ops.RollbackSpacesOp) -> list
         request.to.removeprefix(UPDATE_TARGET_PREFIX),
         request.prefix if registry.level >= SCOPED_UPDATE_LABELS else None,
     )
-    return [] if update is None else bulk.covering_snapshots(bulk.of_update(update.id), None)
+    return [] if update is None else bulk.covering_snapshots(bulk.snapshot_seqs_for_update(update.id), None)

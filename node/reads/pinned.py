@@ -62,7 +62,7 @@ class PinnedVersion(msgspec.Struct, frozen=True):
         except CorruptSlot as error:
             raise self._corrupt_page_error(start, stop, error) from error
 
-    def sealed_pages(self) -> list[memoryview]:
+    def checksummed_pages(self) -> list[memoryview]:
         """Returns the pages of a saved state of at most 1 MiB. Raises RottenPage.
 
         The caller must verify the state's own checksums, and use the views before it returns to the event loop.

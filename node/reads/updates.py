@@ -56,7 +56,7 @@ class UpdateReader(Reader):
         updates = self.registry.updates
         if name is None:
             return updates.newest(sorted(updates.open) if only_open else None, before=before, limit=limit)
-        space = self.registry.seen_by_update(name)
+        space = self.registry.find_covered_or_existing(name)
         if space is None:
             return unknown_space(name)
         update_ids = [
@@ -68,7 +68,7 @@ class UpdateReader(Reader):
 
     def get_or_refuse(self, update_id: int, name: str | None) -> UpdateInfo | Refusal:
         """Returns an update by ID. If `name` is given, the update must cover that space."""
-        space = self.registry.seen_by_update(name) if name is not None else None
+        space = self.registry.find_covered_or_existing(name) if name is not None else None
         if name is not None and space is None:
             return unknown_space(name)
         update = self.registry.updates.find(update_id)
@@ -84,7 +84,7 @@ class UpdateReader(Reader):
             return unknown_update(update_id, None)
         if update.spaces is UNSET:  # `parts` lists all of its spaces
             return list(update.parts[start : start + limit])
-        bulk_seqs = registry.bulk.of_update(update_id)
+        bulk_seqs = registry.bulk.snapshot_seqs_for_update(update_id)
         uids = chain.from_iterable(registry.bulk.taken[seq] for seq in bulk_seqs)
         parts = []
         for uid in islice(uids, start, start + limit):
@@ -105,7 +105,7 @@ class UpdateReader(Reader):
             spaces = [(self.registry.by_uid[part.uid], part.snapshot) for part in update.parts]
             modified_count = sum(space.lvc != space.snapshots[snapshot_id].facts.lvc for space, snapshot_id in spaces)
         else:
-            modified_count = bulk.materialized_count(bulk.of_update(update.id))
+            modified_count = bulk.materialized_count(bulk.snapshot_seqs_for_update(update.id))
         return update.with_prefix_fields(touched=modified_count, made=bulk.created_counts.get(update.id, 0))
 
     def open_update_covering(self, name: str) -> UpdateInfo | None:
@@ -126,7 +126,7 @@ class UpdateReader(Reader):
         update = self.open.get(space.update) or registry.updates.covering(name)
         if update is None or update.holder is UNSET or update.keys:
             return None
-        for seq in registry.bulk.of_update(update.id):
+        for seq in registry.bulk.snapshot_seqs_for_update(update.id):
             author = registry.bulk.operations[seq].by
             holder = registry.authors.get(author) if isinstance(author, int) else None
             writer = registry.authors.get(_last_writer(registry, space))

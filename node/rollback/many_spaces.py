@@ -355,7 +355,7 @@ def at_bulk_snapshot(registry: Registry, space: SpaceState, bulk_seq: int) -> Sp
 
 def made_under(registry: Registry, update: UpdateInfo) -> Iterator[SpaceState]:
     """Yields the spaces that were created under the prefix of an update while it was open."""
-    snapshots = [registry.bulk.operations[seq] for seq in registry.bulk.of_update(update.id)]
+    snapshots = [registry.bulk.operations[seq] for seq in registry.bulk.snapshot_seqs_for_update(update.id)]
     for space in registry.created_since(snapshots):
         if update.covers(space.name) and not any(snapshot.covers(space) for snapshot in snapshots):
             yield space

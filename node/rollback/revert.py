@@ -34,8 +34,8 @@ from lastgood_server.node.tables.events import EventBook
 from lastgood_server.node.undo.record import (
     AUTHOR,
     AUTHORED,
-    HEAD,
     INTERVAL_MAX,
+    RECORD_HEADER,
     RECORD_VERSION,
     ROLLBACK,
     ROLLED_BACK,
@@ -274,7 +274,7 @@ class Reverter:
         space.log_seq += 1
 
         author = AUTHOR.pack(self.book.author) if self.book.author else b""
-        header = HEAD.pack(
+        header = RECORD_HEADER.pack(
             ROLLBACK, AUTHORED if author else 0, len(author), 0, RECORD_VERSION, 0, space.uid, space.lvc, space.epoch,
             entry.index, entry.wall_ms, space.log_seq, size_before, space.size, pages_before, *previous.context,
         )  # fmt: skip

@@ -22,8 +22,8 @@ from lastgood_server.node.pages.heap import VERIFIED, CorruptSlot, Heap
 from lastgood_server.node.pages.page_table import Leaf, Table
 from lastgood_server.node.state.space import SpaceState
 from lastgood_server.node.undo.record import (
-    HEAD,
     PAGE_AND_RANGE,
+    RECORD_HEADER,
 )
 from lastgood_server.wal.checks import invariant
 
@@ -99,7 +99,7 @@ def undo_small_records(
 
     Raises CorruptSlot, or LocalCorruption if a page does not contain what its newest record wrote.
     """
-    range_offsets = starts + HEAD.size + headers["id_bytes"]
+    range_offsets = starts + RECORD_HEADER.size + headers["id_bytes"]
     rows = rows_at(raw, range_offsets, PAGE_AND_RANGE_DTYPE)
     image_offsets = (range_offsets + PAGE_AND_RANGE.size).tolist()
     # Group the records by page. The stable sort keeps the newest record of each page first.

@@ -31,15 +31,15 @@ from lastgood_server.node.rollback.small_records import (
 )
 from lastgood_server.node.state.space import SpaceState
 from lastgood_server.node.undo.record import (
-    HEAD,
-    HEAD_CONTEXT,
+    HEADER_CONTEXT_INDEX,
     KEEPS_TAIL,
+    RECORD_HEADER,
     RECORD_VERSION,
     ROLLBACK,
     SETS_SIZE,
     TX,
     Context,
-    UndoHead,
+    UndoHeader,
     UndoRange,
     UndoRecord,
     decode_record,
@@ -135,12 +135,12 @@ def undo_to_version(state: PastState, book: UndoBook, space: SpaceState, to_lvc:
                 slice_bytes += end - start
         oldest_record_start = int(starts[-1])
     if from_lvc > to_lvc:
-        header = UndoHead._make(HEAD.unpack_from(raw, oldest_record_start))
+        header = UndoHeader._make(RECORD_HEADER.unpack_from(raw, oldest_record_start))
         state.size, state.pages = header.size_before, header.pages_before
-        state.context = Context(*header[HEAD_CONTEXT:])
+        state.context = Context(*header[HEADER_CONTEXT_INDEX:])
 
 
-def _check_link(header: UndoHead, uid: int, lvc: int, seq_stop: int | None) -> int:
+def _check_link(header: UndoHeader, uid: int, lvc: int, seq_stop: int | None) -> int:
     """Like `_check_chain`, for one record."""
     if (header.uid, header.lvc) != (uid, lvc):
         raise LocalCorruption(f"expected the undo record of LVC {lvc} of uid {uid}, found {header}")
@@ -197,7 +197,7 @@ def undo_record(table: Table, record: UndoRecord, window: UndoWindow) -> Iterato
             table.clear(leaf, index)
 
 
-def undo_range(page_of: Callable[[int], memoryview], page_size: int, image: UndoRange, header: UndoHead) -> None:
+def undo_range(page_of: Callable[[int], memoryview], page_size: int, image: UndoRange, header: UndoHeader) -> None:
     """Verifies that a range contains what was written, and restores its before-image, padded with zeros.
 
     `page_of` must return a writable page.

@@ -80,7 +80,9 @@ def find_update_snapshot(registry: Registry, space: SpaceState, update: str) -> 
             continue
         id_by_bulk_seq = dict(space.taken)
         snapshot_ids = [part.snapshot for part in info.parts if part.uid == space.uid]
-        snapshot_ids += [id_by_bulk_seq[seq] for seq in registry.bulk.of_update(update_id) if seq in id_by_bulk_seq]
+        snapshot_ids += [
+            id_by_bulk_seq[seq] for seq in registry.bulk.snapshot_seqs_for_update(update_id) if seq in id_by_bulk_seq
+        ]
         if snapshot_ids and snapshot_ids[0] in space.snapshots:
             return space.snapshots[snapshot_ids[0]]
         update_name = f"update {update_id} ({info.label!r})"

@@ -19,7 +19,7 @@ SnapshotReason = Literal["chain", "dirty_ratio", "lvc_delta"]
 RECENT_MS: Final = 3_600_000
 RECENT_SNAPSHOTS_DEFAULT: Final = 4
 POLICY_FIELDS: Final = frozenset(PolicyRecord.__struct_fields__)
-POLICY_FIRST: Final = PolicyRecord()  # The default below level UPDATE_HOLDERS.
+LEGACY_DEFAULT_POLICY: Final = PolicyRecord()  # The default below level UPDATE_HOLDERS.
 POLICY_DEFAULT: Final = PolicyRecord(labelled=LABELLED_DEFAULT)
 
 

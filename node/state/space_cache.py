@@ -121,7 +121,7 @@ class Spaces:
         del self.uids[name]
         self.names.remove(name)
 
-    def rename_all(self, uids: dict[str, int]) -> None:
+    def replace_name_index(self, uids: dict[str, int]) -> None:
         """Replaces the entire mapping from names to uids."""
         self.uids.clear()
         self.uids.update(uids)

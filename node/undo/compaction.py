@@ -14,7 +14,7 @@ from lastgood_server.node.pages.damage import LocalCorruption
 from lastgood_server.node.undo.record import Pieces, without_holes
 from lastgood_server.node.undo.window import UndoBook
 from lastgood_server.wal.checks import Corrupt
-from lastgood_server.wal.frame import HEAD_BYTES, SEGMENT_HEADER_BYTES
+from lastgood_server.wal.frame import FRAME_HEADER_BYTES, SEGMENT_HEADER_BYTES
 from lastgood_server.wal.undo_log import OFFSET_BITS, UndoLog
 
 THIN_RATIO: Final = 0.25  # a segment with a smaller share of live records is compacted
@@ -87,7 +87,7 @@ class UndoCompactor:
             if blob is None or all(position >> OFFSET_BITS != segment for position, _ in blob.pieces):
                 continue
             unmoved_blobs.append(blob_no)
-            minimum_bytes = HEAD_BYTES + book.needed_bytes(blob)
+            minimum_bytes = FRAME_HEADER_BYTES + book.needed_bytes(blob)
             if minimum_bytes > segment_capacity:
                 continue
             if not undo.ensure_capacity(minimum_bytes):  # Checking first avoids useless reads while the disk is full.
@@ -98,7 +98,7 @@ class UndoCompactor:
                 parts = book.needed_parts(blob_no)
             except (Corrupt, LocalCorruption):
                 continue  # The blob stays in place. The scrub or a reader will report the corruption.
-            nbytes = sum(HEAD_BYTES + len(part) for _, part in parts)
+            nbytes = sum(FRAME_HEADER_BYTES + len(part) for _, part in parts)
             if not undo.ensure_capacity(nbytes):
                 continue
             budget_bytes -= nbytes

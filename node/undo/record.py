@@ -31,8 +31,8 @@ KEEPS_TAIL: Final = 2  # the last range holds the bytes that the new size trunca
 AUTHORED: Final = 4  # the transaction ID is followed by the number of the author (node/tables/authors.py)
 AUTHOR: Final = Layout(">I")
 
-# `UndoHead` names the fields of HEAD.
-HEAD: Final = Layout(">BBHHHIQQQQQQQQQIIQQQQQI")
+# `UndoHeader` names the fields of HEAD.
+RECORD_HEADER: Final = Layout(">BBHHHIQQQQQQQQQIIQQQQQI")
 PAGE: Final = Layout(">QQIB")  # page, version before, mark before, present before
 RANGE: Final = Layout(">QIIII")  # offset, length, length of the before-image, its CRC, CRC of the written bytes
 PAGE_AND_RANGE: Final = Layout(">QQIBQIIII")  # one PAGE followed by one RANGE, which is the most common case
@@ -44,7 +44,7 @@ SMALL_BYTES: Final = 4096  # a state is small if it fits into one page of the mi
 MEDIUM_BYTES: Final = 384 << 10
 RANGE_BYTES_MAX: Final = 1 << 20  # longer writes become several ranges
 
-invariant(HEAD.size == 136, "docs/internals/format.md, undo record", size=HEAD.size)
+invariant(RECORD_HEADER.size == 136, "docs/internals/format.md, undo record", size=RECORD_HEADER.size)
 invariant(PAGE.size == 21, "docs/internals/format.md, undo record page", size=PAGE.size)
 invariant(RANGE.size == 24, "docs/internals/format.md, undo record range", size=RANGE.size)
 invariant(
@@ -76,8 +76,8 @@ class Context(NamedTuple):
     chain: int = 0
 
 
-class UndoHead(NamedTuple):
-    """The header of a record. The fields from index `HEAD_CONTEXT` on are the `Context` before the change."""
+class UndoHeader(NamedTuple):
+    """The header of a record. The fields from index `HEADER_CONTEXT_INDEX` on are the `Context` before the change."""
 
     kind: int
     flags: int
@@ -109,8 +109,12 @@ class UndoHead(NamedTuple):
         return self.seq + (1 if self.kind == ROLLBACK else log_seq_count(self.ranges, self.flags))
 
 
-HEAD_CONTEXT: Final = 15
-invariant(UndoHead._fields[HEAD_CONTEXT:] == Context._fields, "the header must end with a Context", at=HEAD_CONTEXT)
+HEADER_CONTEXT_INDEX: Final = 15
+invariant(
+    UndoHeader._fields[HEADER_CONTEXT_INDEX:] == Context._fields,
+    "the header must end with a Context",
+    at=HEADER_CONTEXT_INDEX,
+)
 
 
 def log_seq_count(ranges: Any, flags: Any) -> Any:
@@ -134,7 +138,7 @@ class UndoRange(NamedTuple):
 class UndoRecord(NamedTuple):
     """A decoded record. `rollback` is set for rollbacks only."""
 
-    head: UndoHead
+    head: UndoHeader
     tx_id: str
     page_rows: memoryview
     ranges: list[UndoRange]
@@ -169,7 +173,11 @@ def extent_of(raw: memoryview, start: int) -> tuple[int, int, int]:
     try:
         kind, id_bytes, range_count, page_count, uid, lvc = _EXTENT.unpack_from(raw, start)
         ranges_start = (
-            start + HEAD.size + id_bytes + page_count * PAGE.size + (ROLLED_BACK.size if kind == ROLLBACK else 0)
+            start
+            + RECORD_HEADER.size
+            + id_bytes
+            + page_count * PAGE.size
+            + (ROLLED_BACK.size if kind == ROLLBACK else 0)
         )
         range_rows = raw[ranges_start : ranges_start + range_count * RANGE.size]
         return (
@@ -194,14 +202,14 @@ def decode_record(raw: memoryview) -> UndoRecord:
 
 
 def _decode_record(raw: memoryview) -> UndoRecord:
-    header = UndoHead._make(HEAD.unpack_from(raw))
+    header = UndoHeader._make(RECORD_HEADER.unpack_from(raw))
     if header.version != RECORD_VERSION:
         raise LocalCorruption(f"unsupported undo record version {header.version}; expected {RECORD_VERSION}")
-    body_start = HEAD.size + header.id_bytes
+    body_start = RECORD_HEADER.size + header.id_bytes
     has_author = header.flags & AUTHORED
     author: int = AUTHOR.unpack_from(raw, body_start - AUTHOR.size)[0] if has_author else 0
     tx_id_stop = body_start - AUTHOR.size if has_author else body_start
-    tx_id = str(raw[HEAD.size : tx_id_stop], "utf-8")
+    tx_id = str(raw[RECORD_HEADER.size : tx_id_stop], "utf-8")
     rollback = None
     if header.kind == ROLLBACK:
         rollback = ROLLED_BACK.unpack_from(raw, body_start)

@@ -20,7 +20,7 @@ from click.testing import CliRunner, Result
 import lastgood
 from lastgood_server.tools.cli.main import cli
 from lastgood_server.tools.local import LocalCluster
-from lastgood_server.tools.probe import NO_TRUST, fetch
+from lastgood_server.tools.probe import NO_CLIENT_SECRETS, fetch
 from tests.system.contract_client import Client
 from tests.waiting import until
 
@@ -67,7 +67,7 @@ class User:
         return self.json("snapshot", "create", space)["root"]
 
 
-def metric(url: str, name: str, trust: Any = NO_TRUST) -> float:
+def metric(url: str, name: str, trust: Any = NO_CLIENT_SECRETS) -> float:
     """Returns a node's `lastgood_<name>`. The name includes the labels, if it has any."""
     answer = fetch(url, "/metrics", trust=trust, timeout_s=PATIENCE_S)
     assert answer is not None, f"{url} does not answer"

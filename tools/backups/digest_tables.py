@@ -83,7 +83,7 @@ async def put_tables(objects: ObjectStorage, prefix: str, batches: AsyncIterator
 
 
 async def stored_rows(objects: ObjectStorage, prefix: str, table_count: int) -> AsyncIterator[DigestRows]:
-    """Yields all rows, an object at a time. Raises NoObject, DamagedStream."""
+    """Yields all rows, an object at a time. Raises ObjectNotFound, DamagedStream."""
     last_leaf = -1
     for number in range(table_count):
         rows = await asyncio.to_thread(decode_table, await objects.get(table_name(prefix, number)))

@@ -22,7 +22,7 @@ from lastgood_server.tools.backups.begin import (
 )
 from lastgood_server.tools.backups.digest_tables import put_tables, stream_base_of
 from lastgood_server.tools.backups.documents import VERSION, Backup, backup_prefix, life_number, rfc3339
-from lastgood_server.tools.backups.objects import NoObject, ObjectTooLarge
+from lastgood_server.tools.backups.objects import ObjectNotFound, ObjectTooLarge
 from lastgood_server.tools.backups.parts import put_stream
 from lastgood_server.tools.backups.progress import report_transfer
 from lastgood_server.tools.backups.repository import Repository
@@ -40,7 +40,10 @@ async def make(
     progress: Progress | None = None,
     now: Clock = now_utc,
 ) -> BackupResult:
-    """Uploads and commits a pending backup. Raises LastgoodError, StorageFailed, DamagedStream, WrongPage, NoBackup."""
+    """Uploads and commits a pending backup.
+
+    Raises LastgoodError, StorageFailed, DamagedStream, PageDigestMismatch, BackupNotFound.
+    """
     handle = pending.handle
     snapshot = pending.snapshot
     try:
@@ -68,7 +71,7 @@ async def _prepare_stream(
             return pending, await prepare_stream(
                 pending.handle, pending.snapshot, stream_base_of(repository, pending.base)
             )
-        except (DamagedStream, NoObject, ObjectTooLarge):
+        except (DamagedStream, ObjectNotFound, ObjectTooLarge):
             pending = await restart_as_full(repository, pending, now)
     return pending, await prepare_stream(pending.handle, pending.snapshot, None)
 

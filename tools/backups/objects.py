@@ -24,7 +24,7 @@ _STAGING_ATTEMPTS_MAX: Final = 100
 T = TypeVar("T")
 
 
-class NoObject(Exception):
+class ObjectNotFound(Exception):
     """There is no object with that name."""
 
 
@@ -76,7 +76,7 @@ class ObjectStorage(Protocol):
         ...
 
     async def get(self, name: str) -> bytes:
-        """Returns the content. Raises NoObject, ObjectTooLarge."""
+        """Returns the content. Raises ObjectNotFound, ObjectTooLarge."""
         ...
 
     def find(self, prefix: str) -> AsyncIterator[ObjectInfo]:
@@ -139,7 +139,7 @@ class DirectoryStorage:
                 _get, self._path_of(name), partial(check_size, self.location, name), passthrough=FileNotFoundError
             )
         except FileNotFoundError:
-            raise NoObject(f"{self.location} has no {name}") from None
+            raise ObjectNotFound(f"{self.location} has no {name}") from None
 
     async def find(self, prefix: str) -> AsyncIterator[ObjectInfo]:
         listing = _list(self._path, prefix)

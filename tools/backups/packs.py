@@ -29,12 +29,12 @@ from lastgood_server.tools.backups.documents import (
     VERSION,
     DropList,
     PackedBackup,
+    append_document_checksum,
     decode_document,
     is_id,
     next_id,
-    seal_document,
 )
-from lastgood_server.tools.backups.objects import NoObject, ObjectStorage, ObjectTooLarge, StorageFailed
+from lastgood_server.tools.backups.objects import ObjectNotFound, ObjectStorage, ObjectTooLarge, StorageFailed
 from lastgood_server.tools.backups.pack_format import (
     PACK_BYTES,
     Content,
@@ -125,7 +125,7 @@ class Packs:
             try:
                 for file in sorted(drop_files - self._drop_lists.keys()):
                     self._drop_lists[file] = await self._read_drop_list(self.prefix + file)
-            except NoObject:  # another client has replaced this drop list, so list again to find the new one
+            except ObjectNotFound:  # another client has replaced this drop list, so list again to find the new one
                 replaced_files.add(file)
             else:
                 return
@@ -212,7 +212,7 @@ class Packs:
         except StorageFailed as error:
             await self.refresh()  # raises if the entire storage is unavailable
             self.damaged[name] = Unreadable(f"{name} can't be read: {error}")
-        except NoObject:
+        except ObjectNotFound:
             if suffix == "pack":  # a killed client may leave a pack without its index, but not the reverse
                 await self.refresh()
                 if pack not in self.names:
@@ -327,7 +327,9 @@ class Packs:
             return
         drop_list = DropList(version=VERSION, id=self.next_id(now), space=self.directory, packs=bitmaps)
         if bitmaps:
-            await self.objects.put(f"{self.prefix}{drop_list.id}.json", seal_document(msgspec.json.encode(drop_list)))
+            await self.objects.put(
+                f"{self.prefix}{drop_list.id}.json", append_document_checksum(msgspec.json.encode(drop_list))
+            )
         self._drop_lists = {f"{drop_list.id}.json": bitmaps} if bitmaps else {}
         for file in old_lists:
             await self.objects.delete(self.prefix + file)

@@ -13,19 +13,19 @@ from functools import partial
 from typing import Any, Final
 
 from lastgood_server.cluster.transfer.frames import PageCodec
-from lastgood_server.tools.backups.objects import NoObject, ObjectExists, ObjectStorage, ObjectTooLarge
+from lastgood_server.tools.backups.objects import ObjectExists, ObjectNotFound, ObjectStorage, ObjectTooLarge
 from lastgood_server.tools.streams.format import (
     DamagedStream,
     PageFrame,
     StreamDecoder,
-    StreamHead,
+    StreamHeader,
     TruncatedStream,
     encode_end,
-    encode_head,
+    encode_stream_header,
     split_frames,
 )
 from lastgood_server.tools.streams.outgoing import ByteCounter, OutgoingStream, encoded_frames, run_pipelined
-from lastgood_server.tools.streams.sinks import OtherStream, Progress
+from lastgood_server.tools.streams.sinks import ConflictingStream, Progress
 from lastgood_server.tools.streams.sources import Pages, SingleStreamSource, StateEnd
 
 PART_FRAMES: Final = 16
@@ -54,12 +54,12 @@ async def put_stream(
 ) -> tuple[int, int]:
     """Uploads the missing parts. Returns the total size of all parts, and the number of parts that already existed.
 
-    Raises OtherStream if the prefix holds a different stream. With `owns_prefix`, the prefix is reserved for this
+    Raises ConflictingStream if the prefix holds a different stream. With `owns_prefix`, the prefix is reserved for this
     stream, so any other content is considered corrupt and overwritten. Also raises StorageFailed or LastgoodError.
     """
     try:
         existing_parts = await _existing_parts(outgoing, objects, prefix)
-    except (OtherStream, DamagedStream, ObjectTooLarge):
+    except (ConflictingStream, DamagedStream, ObjectTooLarge):
         if not owns_prefix:
             raise
         existing_parts = {}
@@ -90,11 +90,11 @@ async def _existing_parts(outgoing: OutgoingStream, objects: ObjectStorage, pref
     sizes_by_name = {entry.name: entry.nbytes async for entry in objects.find(f"{prefix}part-")}
     numbers_by_name = {part_name(prefix, number): number for number in range(count_parts(outgoing.header.frames))}
     if foreign_names := sorted(sizes_by_name.keys() - numbers_by_name.keys()):
-        raise OtherStream(f"{objects.location} holds another stream: {foreign_names[0]}")
+        raise ConflictingStream(f"{objects.location} holds another stream: {foreign_names[0]}")
     if sizes_by_name:
         try:
             stored_stream = await open_parts(objects, prefix)
-        except NoObject:
+        except ObjectNotFound:
             return {}  # without the first part, the others cannot be attributed to a stream
         _check_same_stream(stored_stream, outgoing, objects)
     return {numbers_by_name[name]: nbytes for name, nbytes in sizes_by_name.items()}
@@ -102,7 +102,7 @@ async def _existing_parts(outgoing: OutgoingStream, objects: ObjectStorage, pref
 
 def _check_same_stream(stored_stream: PartsSource, outgoing: OutgoingStream, objects: ObjectStorage) -> None:
     if stored_stream.identity != outgoing.identity:
-        raise OtherStream(
+        raise ConflictingStream(
             f"{objects.location} holds a stream of {stored_stream.header.space}@{stored_stream.header.snapshot}"
         )
 
@@ -136,7 +136,7 @@ async def _encode_parts(
     """Yields the number and the bytes of each part in [start, stop)."""
     header = outgoing.header
     part_count = count_parts(header.frames)
-    pieces = [encode_head(header)] if start == _FIRST_PART else []
+    pieces = [encode_stream_header(header)] if start == _FIRST_PART else []
     part_number = start
     frames = encoded_frames(outgoing, codec, first_frame=start * PART_FRAMES)
     try:
@@ -160,7 +160,7 @@ class PartsSource(SingleStreamSource):
     """Reads the stream stored under a prefix. When resuming, it skips the parts before the first requested frame."""
 
     def __init__(
-        self, objects: ObjectStorage, prefix: str, header: StreamHead, identity: bytes, first_part: bytes
+        self, objects: ObjectStorage, prefix: str, header: StreamHeader, identity: bytes, first_part: bytes
     ) -> None:
         super().__init__(header, identity)
         self._objects = objects
@@ -209,16 +209,16 @@ class PartsSource(SingleStreamSource):
             raw = await self._objects.get(name)
             self.byte_counter.nbytes += len(raw)
             return raw
-        except NoObject as error:
+        except ObjectNotFound as error:
             raise TruncatedStream(f"part {number} of {count_parts(self.header.frames)} is missing ({error})") from error
 
 
 async def open_parts(objects: ObjectStorage, prefix: str) -> PartsSource:
-    """Opens a stream and reads its header. Raises NoObject if there is no stream, or DamagedStream."""
+    """Opens a stream and reads its header. Raises ObjectNotFound if there is no stream, or DamagedStream."""
     raw = await objects.get(part_name(prefix, _FIRST_PART))
     decoder = StreamDecoder()
     for frame, body in split_frames(raw):
         header = decoder.take(frame, body)
-        if isinstance(header, StreamHead):
+        if isinstance(header, StreamHeader):
             return PartsSource(objects, prefix, header, decoder.identity, raw)
     raise DamagedStream(f"{part_name(prefix, _FIRST_PART)} is empty")

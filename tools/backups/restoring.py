@@ -94,7 +94,7 @@ async def restore(
     drill: bool,
     progress: Progress | None = None,
 ) -> tuple[lastgood.Snapshot, ReceiveResult | None]:
-    """Restores a backup as the space `name`. Raises NoBackup, NoObject, and the errors of `receive`.
+    """Restores a backup as the space `name`. Raises BackupNotFound, ObjectNotFound, and the errors of `receive`.
 
     A `drill` only restores it into a hidden space, verifies the root, and deletes that space.
     """

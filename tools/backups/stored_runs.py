@@ -20,10 +20,10 @@ from lastgood_server.tools.backups.documents import (
     VERSION,
     Run,
     Withdrawal,
+    append_document_checksum,
     directory_of,
     id_of,
     is_id,
-    seal_document,
 )
 from lastgood_server.tools.backups.packs import BackupFilter
 from lastgood_server.tools.backups.repository import Repository
@@ -33,7 +33,7 @@ RUNS_PER_BATCH: Final = 2
 
 
 async def put_run(repository: Repository, run: Run) -> None:
-    await repository.objects.put(run.name, seal_document(msgspec.json.encode(run)))
+    await repository.objects.put(run.name, append_document_checksum(msgspec.json.encode(run)))
 
 
 async def run_names(repository: Repository, directory: str | None = None) -> list[str]:
@@ -107,7 +107,7 @@ async def withdraw(repository: Repository, run: Run, spaces: Set[str]) -> None:
         Withdrawal(version=VERSION, id=run.id, space=run.space, spaces=sorted(old_spaces | spaces))
     )
     name = f"{_withdrawal_prefix(run)}{blake3(body).hexdigest(8)}.json"
-    await repository.objects.put(name, seal_document(body))
+    await repository.objects.put(name, append_document_checksum(body))
     for old_name in sorted(set(old_names) - {name}):
         await repository.objects.delete(old_name)
 

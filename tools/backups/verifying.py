@@ -11,7 +11,7 @@ from lastgood_server.tools.backups.digest_tables import stored_rows, stream_base
 from lastgood_server.tools.backups.documents import Backup
 from lastgood_server.tools.backups.parts import open_parts
 from lastgood_server.tools.backups.repository import Repository
-from lastgood_server.tools.streams.format import DamagedStream, StreamHead
+from lastgood_server.tools.streams.format import DamagedStream, StreamHeader
 from lastgood_server.tools.streams.page_selection import PageDigests, select_pages
 from lastgood_server.tools.streams.sinks import Progress
 from lastgood_server.tools.streams.sources import StateEnd
@@ -24,7 +24,7 @@ async def verify_standalone_backup(
 
     It checks that the digest tables produce the backup's root, that the stream contains exactly the pages that differ
     from the base's tables, and that each page matches its digest. A chain is therefore intact if each of its backups
-    passes. Raises DamagedStream, NoObject, NoBackup or StorageFailed.
+    passes. Raises DamagedStream, ObjectNotFound, BackupNotFound or StorageFailed.
     """
     base = repository.chain(backup, backups)[-2] if backup.base is not None else None
     source = await open_parts(repository.objects, backup.prefix)
@@ -60,7 +60,7 @@ async def verify_standalone_backup(
     return done_bytes
 
 
-def check_header_matches(backup: Backup, header: StreamHead) -> None:
+def check_header_matches(backup: Backup, header: StreamHeader) -> None:
     """Raises DamagedStream if backup.json and the stream's header describe different states."""
     expected = (backup.root, backup.base_root, backup.page_size, backup.size, backup.pages)
     base_root = header.base.hex() if header.base is not None else None

@@ -15,7 +15,7 @@ from lastgood.names import is_space_name
 from lastgood_server.cluster.transfer.compression import CODEC_NAMES
 from lastgood_server.tools.backups import deleting
 from lastgood_server.tools.backups.begin import now_utc
-from lastgood_server.tools.backups.documents import Backup, NoBackup, Run
+from lastgood_server.tools.backups.documents import Backup, BackupNotFound, Run
 from lastgood_server.tools.backups.repository import BackupList, Repository
 from lastgood_server.tools.backups.retention import RetentionRules
 from lastgood_server.tools.backups.stored_runs import all_runs
@@ -165,10 +165,10 @@ def list_(location: str, space: str | None, bucket: BucketOptions, as_json: bool
         if hides_packed:
             out.say("Packed backups are not shown. To list them, specify a space or pipe the output.")
         if space is not None and not backups_by_space:
-            raise NoBackup(f"{location} has no backup of {space}")
+            raise BackupNotFound(f"{location} has no backup of {space}")
         # An empty result from a bucket at least shows that the bucket exists, but a directory may be misspelled.
         if not (backups_by_space or hides_packed or is_bucket(location) or await repository.spaces()):
-            raise NoBackup(f"{location} has no backup")
+            raise BackupNotFound(f"{location} has no backup")
         if space is None and not as_json:
             run_rows.extend([_run_row(run) async for _, run in all_runs(repository) if isinstance(run, Run)])
         for packs in await repository.all_packs():

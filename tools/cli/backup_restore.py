@@ -17,7 +17,7 @@ from lastgood.files import in_parallel
 from lastgood_server.tools.backups import keys, runs
 from lastgood_server.tools.backups.begin import current_origin, owner_of, space_matches_backup
 from lastgood_server.tools.backups.cut import PARALLEL_SPACES
-from lastgood_server.tools.backups.documents import Backup, NoBackup, Origin, Owner, PackedBackup
+from lastgood_server.tools.backups.documents import Backup, BackupNotFound, Origin, Owner, PackedBackup
 from lastgood_server.tools.backups.keys import KeysBackup
 from lastgood_server.tools.backups.pack_format import PackItem
 from lastgood_server.tools.backups.packs import Packs
@@ -132,7 +132,7 @@ class RestoreJob:
                 keys_backup = await keys.key_backup_of_run(repository, run)
         if self.report.failures and self._replace:  # a partial replacement would mix the states of two moments
             advice = "select spaces by name or with --prefix, or select an earlier run with --at"
-            raise NoBackup(
+            raise BackupNotFound(
                 f"nothing was restored, because {len(self.report.failures)} backups of the run are missing or damaged: "
                 f"{advice}"
             )
@@ -186,7 +186,7 @@ class RestoreJob:
         if self._cluster is not None or self._has_restored:
             return
         if (predecessor := runs.unrestored_predecessor(restore_point, prefix, self._existing_lvcs)) is not None:
-            raise NoBackup(
+            raise BackupNotFound(
                 "no space was restored from this cluster's own backups. An earlier cluster that was also named "
                 f"{predecessor.cluster} has backups of spaces that are missing here; to restore them, add "
                 f"--cluster {predecessor.owner.key_or_name}"
@@ -251,7 +251,7 @@ class RestoreJob:
         keys_backup = await keys.newest(repository, owner, self.at)
         if keys_backup is None:
             time_clause = " from before that time" if self.at else ""
-            raise NoBackup(f"{self._location} has no backup of keys of {owner}{time_clause}")
+            raise BackupNotFound(f"{self._location} has no backup of keys of {owner}{time_clause}")
         await self._restore_keys_backup(store, repository, keys_backup, prefix)
 
     async def _restore_keys_backup(

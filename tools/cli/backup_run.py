@@ -47,7 +47,7 @@ from lastgood_server.tools.cli.output import escape_controls, size_text
 from lastgood_server.tools.cli.send import STREAM_ERRORS, stream_failure
 from lastgood_server.tools.cli.storage_locations import BucketOptions
 from lastgood_server.tools.cli.update import warn_of_open_updates
-from lastgood_server.tools.streams.outgoing import WrongPage
+from lastgood_server.tools.streams.outgoing import PageDigestMismatch
 
 PASSES_MAX: Final = 3  # earlier passes complete interrupted backups, and the last one saves the current state
 
@@ -243,7 +243,7 @@ class BackupJob:
                                 store, repository, outcome, codec=self._codec, progress=progress.part(name)
                             )
                     record_outcome(name, outcome)
-                except (lastgood.LastgoodError, WrongPage):  # reads by name may have reached a recreated space
+                except (lastgood.LastgoodError, PageDigestMismatch):  # reads by name may have reached a recreated space
                     tolerates_deletion = scope.prefix is not None and name in infos
                     if not tolerates_deletion or await _exists(store, name, (snapshot or infos[name]).uid):
                         raise

@@ -10,7 +10,7 @@ import click
 
 from lastgood_server.node.pages.digest import root_of_data
 from lastgood_server.tools.backups import keys, runs
-from lastgood_server.tools.backups.documents import Backup, NoBackup, PackedBackup
+from lastgood_server.tools.backups.documents import Backup, BackupNotFound, PackedBackup
 from lastgood_server.tools.backups.pack_format import Content
 from lastgood_server.tools.backups.packs import Packs
 from lastgood_server.tools.backups.repository import Repository
@@ -34,7 +34,7 @@ class VerifyJob:
     async def check(self, repository: Repository, ref: tuple[str, str | None] | None) -> None:
         """Checks the whole repository, the backups of one space, or one backup and its bases.
 
-        Raises NoBackup if there is nothing to check.
+        Raises BackupNotFound if there is nothing to check.
         """
         space, backup_id = ref or (None, None)
         selected_backup = await repository.backup(space, backup_id) if space and backup_id else None
@@ -52,7 +52,7 @@ class VerifyJob:
             async for broken_run in runs.broken_runs(repository, self._is_intact, corrupt_key_backups):
                 self._record_result(*broken_run)
         if not self._is_intact:
-            raise NoBackup(f"{repository.objects.location} has no backup" + (f" of {space}" if space else ""))
+            raise BackupNotFound(f"{repository.objects.location} has no backup" + (f" of {space}" if space else ""))
 
     async def _check_space(self, repository: Repository, space: str, selected_backup: Backup | None) -> None:
         backups, errors_by_id = await repository.list_standalone_backups(space)

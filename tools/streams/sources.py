@@ -16,9 +16,9 @@ from lastgood_server.tools.streams.format import (
     EndFrame,
     PageFrame,
     StreamDecoder,
-    StreamHead,
+    StreamHeader,
     TruncatedStream,
-    decode_frame_head,
+    decode_stream_frame_header,
 )
 from lastgood_server.tools.streams.outgoing import ByteCounter, OutgoingStream, read_frames
 
@@ -45,7 +45,7 @@ class StreamSource(Protocol):
     """A readable stream, or a chain of streams that is read as one. `header` describes the final state."""
 
     @property
-    def header(self) -> StreamHead: ...
+    def header(self) -> StreamHeader: ...
     @property
     def identity(self) -> bytes: ...
     @property
@@ -67,7 +67,7 @@ class StreamSource(Protocol):
 class SingleStreamSource:
     """The base class for sources that read a single stream."""
 
-    def __init__(self, header: StreamHead, identity: bytes) -> None:
+    def __init__(self, header: StreamHeader, identity: bytes) -> None:
         self.header = header
         self.identity = identity
         self.total_frames = header.frames
@@ -96,7 +96,7 @@ class ByteSource(SingleStreamSource):
     """Reads a stream from a file or a pipe."""
 
     def __init__(
-        self, decoder: StreamDecoder, header: StreamHead, file: BufferedReader, byte_counter: ByteCounter
+        self, decoder: StreamDecoder, header: StreamHeader, file: BufferedReader, byte_counter: ByteCounter
     ) -> None:
         super().__init__(header, decoder.identity)
         self._decoder = decoder
@@ -113,7 +113,7 @@ class ByteSource(SingleStreamSource):
         decoder = StreamDecoder()
         byte_counter = ByteCounter()
         header = await asyncio.to_thread(_read_frame, decoder, file, byte_counter, 0)
-        if not isinstance(header, StreamHead):
+        if not isinstance(header, StreamHeader):
             raise DamagedStream("the stream does not begin with a header")
         return cls(decoder, header, file, byte_counter)
 
@@ -138,13 +138,13 @@ class ByteSource(SingleStreamSource):
 
 def _read_frame(
     decoder: StreamDecoder, file: BinaryIO, byte_counter: ByteCounter, first_frame: int
-) -> StreamHead | PageFrame | EndFrame:
+) -> StreamHeader | PageFrame | EndFrame:
     """Reads the next frame with blocking I/O. If the file is seekable, page frames before `first_frame` are skipped."""
     while True:
         raw = file.read(FRAME.size)
         if not raw:
             raise TruncatedStream("the stream is truncated: its end marker is missing")
-        frame = decode_frame_head(raw)
+        frame = decode_stream_frame_header(raw)
         byte_counter.nbytes += len(raw)
         if frame.kind == PAGES_FRAME and frame.number < first_frame and file.seekable():
             file.seek(frame.body_bytes, os.SEEK_CUR)

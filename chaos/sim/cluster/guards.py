@@ -15,7 +15,7 @@ from lastgood_server.cluster.consensus.core_state import CoreState
 from lastgood_server.cluster.consensus.elections import PreVote
 from lastgood_server.cluster.consensus.install import Installer
 from lastgood_server.cluster.consensus.journal_adapter import JournalAdapter
-from lastgood_server.cluster.consensus.member_changes import Changes
+from lastgood_server.cluster.consensus.member_changes import MembershipChanger
 from lastgood_server.cluster.consensus.membership import Membership
 from lastgood_server.cluster.consensus.read_index import ReadIndex
 from lastgood_server.cluster.consensus.replication import ReplicationFlow
@@ -182,15 +182,15 @@ def learners(patches: Patches) -> None:
 
 def change_gate(patches: Patches) -> None:
     """Appends a membership change before the previous change and an entry of the current term are committed."""
-    leader_refusal = Changes._leader_refusal
+    leader_refusal = MembershipChanger._leader_refusal
 
-    def assume_committed_in_term(self: Changes) -> Any:
+    def assume_committed_in_term(self: MembershipChanger) -> Any:
         with Patches() as temporary_patches:
             temporary_patches.set(self._core, "has_committed_in_its_term", lambda: True)
             return leader_refusal(self)
 
-    patches.set(Changes, "_leader_refusal", assume_committed_in_term)
-    patches.set(Changes, "_is_settled", lambda self: not self._proposing)
+    patches.set(MembershipChanger, "_leader_refusal", assume_committed_in_term)
+    patches.set(MembershipChanger, "_is_settled", lambda self: not self._proposing)
 
 
 def configuration_on_append(patches: Patches) -> None:

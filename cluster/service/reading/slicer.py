@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from lastgood_server.cluster.answer import Answer, Reply, problem
 from lastgood_server.cluster.consensus.replica import Replica
-from lastgood_server.cluster.service.reading.barrier import JOB_POLL_S, Barrier
+from lastgood_server.cluster.service.reading.barrier import LONG_ENTRY_POLL_S, Barrier
 from lastgood_server.cluster.threads import drain_slices
 
 RUNNING_MAX: Final = 2  # concurrent long reads, each of which pins a version of its space
@@ -80,4 +80,4 @@ class Slicer:
 
     async def _wait_until_entry_applied(self) -> None:
         while self._replica.job_running:
-            await asyncio.sleep(JOB_POLL_S)
+            await asyncio.sleep(LONG_ENTRY_POLL_S)

@@ -76,7 +76,7 @@ class SnapshotListings:
 
     def _scan(self, args: ListAllSnapshots, cursor: str | None, limit: int) -> tuple[list[ListedSnapshot], str | None]:
         """Returns the next matching snapshots and the new cursor, which is None at the end. It always advances."""
-        reader = self._machine.of_snapshots
+        reader = self._machine.snapshot_reader
         position = cursor_position(cursor or "")
         deadline_s = self._now() + CHUNK_TIME_LIMIT_S
         start_name, _ = position

@@ -20,7 +20,7 @@ Start: TypeAlias = Callable[[str, Coroutine[Any, Any, None], Reply], object]
 """Runs the coroutine of an operation in a task, and replies with the error if it raises one."""
 
 
-class Runner:
+class StepRunner:
     """Drives one generator, and replies with its result or its error. `resume(None)` starts it."""
 
     __slots__ = ("_error_response", "_reply", "_steps")

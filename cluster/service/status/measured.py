@@ -12,7 +12,7 @@ SNAPSHOTS: Final = frozenset({"createSnapshot", "createSnapshots"})
 ROLLBACKS: Final = frozenset({"postRollback", "postRollbacks", "postAdopt", "postKeysRollback"})
 # Only failed aborts are counted here. `NodeRuntime` counts the others, including automatic ones, from their events.
 ABORTS: Final = frozenset({"abortUpdate", "abortSpaceUpdate"})
-MEASURED: Final = SNAPSHOTS | ROLLBACKS | ABORTS
+MEASURED_OPERATIONS: Final = SNAPSHOTS | ROLLBACKS | ABORTS
 
 
 def measured(metrics: Metrics, op: str, reply: Reply, *, is_leader: bool) -> Reply:

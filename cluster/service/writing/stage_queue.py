@@ -141,7 +141,7 @@ class StageQueue:
 
         def on_response(response: Answer) -> None:
             # If apply has refused the transaction, it has also deleted the parts, so a retry cannot succeed.
-            has_parts = stage in self._machine.of_cluster.stages
+            has_parts = stage in self._machine.cluster_reader.stages
             if response.status == 429 and has_parts and _now_s() < deadline_s:
                 asyncio.get_running_loop().call_later(RETRY_DELAY_S, submit, on_response)
             else:
@@ -176,7 +176,7 @@ class StageQueue:
         for stage, transaction in list(self._running.items()):
             if not transaction.in_flight and now_s - transaction.last_activity_s > IDLE_S_MAX:
                 self.end(stage)
-        for stage in list(self._machine.of_cluster.stages):
+        for stage in list(self._machine.cluster_reader.stages):
             if stage not in self._running:
                 self._drop_parts(stage)
 
@@ -216,7 +216,7 @@ class StageQueue:
         self._pipeline.submit(part, part_bytes, on_outcome)
 
     def _drop_parts(self, stage: str) -> None:
-        if stage in self._machine.of_cluster.stages and stage not in self._dropping:
+        if stage in self._machine.cluster_reader.stages and stage not in self._dropping:
             self._dropping.add(stage)
             self._pipeline.submit(drop_stage(stage), 0, lambda outcome: self._dropping.discard(stage))
 

@@ -6,11 +6,11 @@ from collections import OrderedDict
 from typing import Final, NamedTuple, TypeAlias
 
 from lastgood.answers import Read
-from lastgood.memento.placing import HEAD, StateLayout
+from lastgood.memento.placing import STATE_HEADER, StateLayout
 
 CACHE_BYTES_MAX: Final = 32 << 20
 STATE_BYTES_MIN: Final = 32 << 10  # reading a smaller state costs hardly more than confirming it
-CONFIRMATION_BYTES: Final = HEAD.size  # the fixed header, which ends with a checksum of the whole state
+CONFIRMATION_BYTES: Final = STATE_HEADER.size  # the fixed header, which ends with a checksum of the whole state
 # Estimates of the memory that Python needs besides the payload.
 ENTRY_BYTES: Final = 1024
 RUN_BYTES: Final = 128  # for each contiguous range of bytes in a layout

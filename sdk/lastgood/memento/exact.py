@@ -20,7 +20,7 @@ def _comparison(compare: Callable[[Any, Any], bool]) -> Callable[[Number, object
             return NotImplemented
         if isinstance(other, float) and float(self) != float(other):  # rounding keeps the order
             return compare(float(self), float(other))
-        return compare(decimal_of(self), decimal_of(other))
+        return compare(to_decimal(self), to_decimal(other))
 
     return method
 
@@ -65,7 +65,7 @@ def exceeds_float_precision(value: Any) -> bool:
     return type(value) is Number and value != float(value)
 
 
-def decimal_of(number: float) -> Decimal:
+def to_decimal(number: float) -> Decimal:
     try:
         return Decimal(repr(number) if isinstance(number, float) else number)
     except InvalidOperation:  # its exponent has more than 18 digits

@@ -22,17 +22,17 @@ from lastgood.errors import LastgoodError
 FIXED_HEADER: Final = Struct(">4sBBHIIQ16sII")
 MAGIC: Final = b"LGMM"
 FORMAT: Final = 1
-HEAD_BYTES: Final = 48
+FIXED_HEADER_BYTES: Final = 48
 FINGERPRINT_BYTES: Final = 16
 NAME_BYTES_MAX: Final = 128
 VERSION_MAX: Final = 0xFFFF_FFFF
 MEMENTO_BYTES_MAX: Final = 64 * 1024 * 1024 - 4096
 """The largest memento that fits into one transaction together with a label."""
-_HEADER_CRC_OFFSET: Final = HEAD_BYTES - 4
+_HEADER_CRC_OFFSET: Final = FIXED_HEADER_BYTES - 4
 
 Crc32: TypeAlias = Callable[..., int]  # a function that is compatible with `zlib.crc32`
 
-if FIXED_HEADER.size != HEAD_BYTES:
+if FIXED_HEADER.size != FIXED_HEADER_BYTES:
     raise RuntimeError("the fixed header of a memento must have 48 bytes, as in docs/internals/format.md")
 
 
@@ -92,7 +92,7 @@ class Memento(msgspec.Struct, frozen=True, kw_only=True):
         size = memento_size(frame)
         view = memoryview(bytes(frame))[:size]
         name_bytes = FIXED_HEADER.unpack_from(view)[3]
-        payload_offset = HEAD_BYTES + name_bytes
+        payload_offset = FIXED_HEADER_BYTES + name_bytes
         return cls._from_parts(bytes(view[:payload_offset]), view[payload_offset:], crc32)
 
     @classmethod
@@ -103,7 +103,7 @@ class Memento(msgspec.Struct, frozen=True, kw_only=True):
         try:
             return cls(
                 kind=Kind(kind_code),
-                schema=header[HEAD_BYTES:].decode(),
+                schema=header[FIXED_HEADER_BYTES:].decode(),
                 version=version,
                 fingerprint=fingerprint,
                 payload=payload,
@@ -116,7 +116,7 @@ class Memento(msgspec.Struct, frozen=True, kw_only=True):
         return b"".join((encode_memento_header(self), self.payload))
 
     def __len__(self) -> int:
-        return HEAD_BYTES + len(self.schema.encode()) + len(self.payload)
+        return FIXED_HEADER_BYTES + len(self.schema.encode()) + len(self.payload)
 
     def __reduce__(self) -> tuple[Callable[[bytes], Memento], tuple[bytes]]:
         return Memento.from_bytes, (bytes(self),)
@@ -163,15 +163,15 @@ def check_payload(header: bytes, payload: bytes | memoryview, crc_of: Crc32) -> 
     if len(header) + len(payload) != size:
         raise DamagedMemento(f"a memento of {size} bytes ends after {len(header) + len(payload)}")
     payload_crc = FIXED_HEADER.unpack_from(header)[-2]
-    if crc_of(payload, crc_of(header[HEAD_BYTES:])) != payload_crc:
+    if crc_of(payload, crc_of(header[FIXED_HEADER_BYTES:])) != payload_crc:
         raise DamagedMemento(f"checksum mismatch in a memento of {size} bytes")
 
 
 def memento_size(prefix: bytes | bytearray | memoryview) -> int:
     """Returns the total length of a memento, given at least its fixed header. Raises DamagedMemento."""
-    if len(prefix) < HEAD_BYTES:
-        raise DamagedMemento(f"not a memento: got {len(prefix)} bytes, but the header alone needs {HEAD_BYTES}")
-    header = bytes(prefix[:HEAD_BYTES])
+    if len(prefix) < FIXED_HEADER_BYTES:
+        raise DamagedMemento(f"not a memento: got {len(prefix)} bytes, but the header alone needs {FIXED_HEADER_BYTES}")
+    header = bytes(prefix[:FIXED_HEADER_BYTES])
     magic, format_version, _, name_bytes, _, _, payload_bytes, _, _, header_crc = FIXED_HEADER.unpack(header)
     if magic != MAGIC:
         raise DamagedMemento(f"not a memento: the data begins with {bytes(magic)!r}, expected {MAGIC!r}")
@@ -181,7 +181,7 @@ def memento_size(prefix: bytes | bytearray | memoryview) -> int:
         )
     if crc32(header[:_HEADER_CRC_OFFSET]) != header_crc:
         raise DamagedMemento("checksum mismatch in the memento header")
-    size: int = HEAD_BYTES + name_bytes + payload_bytes
+    size: int = FIXED_HEADER_BYTES + name_bytes + payload_bytes
     if size > MEMENTO_BYTES_MAX:
         raise DamagedMemento(f"the memento has {size} bytes; the limit is {MEMENTO_BYTES_MAX}")
     return size

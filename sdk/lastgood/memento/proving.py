@@ -57,14 +57,14 @@ COLLECTION_TYPES: Final[dict[type, type]] = {
 }
 
 
-def proof_of(node: inspect.Type, class_proofs: dict[type, Proof] | None = None) -> Proof | None:
+def build_proof(node: inspect.Type, class_proofs: dict[type, Proof] | None = None) -> Proof | None:
     """Builds the proof for a type, or returns None if only decoding can check it.
 
     `class_proofs` holds the classes visited so far, which allows recursive types.
     """
     class_proofs = {} if class_proofs is None else class_proofs
     if isinstance(node, inspect.UnionType):
-        return _union_proof([proof_of(member, class_proofs) for member in node.types], class_proofs)
+        return _union_proof([build_proof(member, class_proofs) for member in node.types], class_proofs)
     if isinstance(node, inspect.StructType | inspect.DataclassType):
         return _class_proof(node, class_proofs)
     if isinstance(node, inspect.EnumType):
@@ -75,7 +75,7 @@ def proof_of(node: inspect.Type, class_proofs: dict[type, Proof] | None = None) 
     if type(node) in SCALAR_TYPES:
         return Proof(SCALAR_TYPES[type(node)])
     if isinstance(node, inspect.DictType):
-        key_proof = proof_of(node.key_type, class_proofs)
+        key_proof = build_proof(node.key_type, class_proofs)
         if key_proof is None or key_proof.children:
             return None
         if key_proof.classes == {str}:
@@ -115,7 +115,7 @@ def _add_children(
     parent: Proof, children: list[tuple[Extractor, inspect.Type]], class_proofs: dict[type, Proof]
 ) -> Proof | None:
     for extract, node in children:
-        proof = proof_of(node, class_proofs)
+        proof = build_proof(node, class_proofs)
         if proof is None:
             return None
         parent.children.append((extract, proof))

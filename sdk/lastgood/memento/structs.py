@@ -25,7 +25,7 @@ from lastgood.memento.frame import (
     check_identity,
 )
 from lastgood.memento.mirrors import MirrorBuilder, has_fields
-from lastgood.memento.proving import Proof, proof_of, prove
+from lastgood.memento.proving import Proof, build_proof, prove
 from lastgood.memento.schema import FieldRenamer, describe_type, fingerprint, reject_bytes_fields
 from lastgood.names import ensure_list
 
@@ -185,7 +185,7 @@ class _TypedCodec(VersionedCodec, Generic[S]):
         self._proof: Proof | None = None
         # With a mirror, loading calls the original class's constructor, whose effects a proof cannot predict.
         if self._kind is Kind.STRUCT and self._mirror.to_mirror is None:
-            self._proof = proof_of(root)
+            self._proof = build_proof(root)
 
     def pack(self, state: S) -> Memento:
         """Packs a state. Raises Unsavable with the path of a value that cannot be encoded or would be loaded

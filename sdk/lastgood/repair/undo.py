@@ -14,7 +14,7 @@ from decimal import Context, Decimal, Inexact
 from math import isfinite
 from typing import Any, Final, NamedTuple
 
-from lastgood.memento.exact import NUMBER_TYPES, decimal_of, number_of
+from lastgood.memento.exact import NUMBER_TYPES, number_of, to_decimal
 from lastgood.memento.frame import Memento
 from lastgood.repair import positions
 from lastgood.repair.outcome import Leave
@@ -101,7 +101,7 @@ def _undo_counter(old: Any, new: Any, now: Any, path: Path) -> Any:
     if not any(isinstance(number, float) for number in (old, new, now)):
         return now + (old - new)
     try:
-        total = _EXACT_ARITHMETIC.add(decimal_of(now), _EXACT_ARITHMETIC.subtract(decimal_of(old), decimal_of(new)))
+        total = _EXACT_ARITHMETIC.add(to_decimal(now), _EXACT_ARITHMETIC.subtract(to_decimal(old), to_decimal(new)))
     except Inexact:
         raise FieldChanged(path, ", and the sum has too many digits") from None
     if isfinite(total):

@@ -19,7 +19,7 @@ import pytest
 import lastgood
 from lastgood_server.cluster.transfer.frames import PageCodec
 from lastgood_server.tools.backups.begin import PendingBackup, begin
-from lastgood_server.tools.backups.documents import backup_prefix, parse_utc_time, seal_document
+from lastgood_server.tools.backups.documents import append_document_checksum, backup_prefix, parse_utc_time
 from lastgood_server.tools.backups.make import make
 from lastgood_server.tools.backups.objects import DirectoryStorage
 from lastgood_server.tools.backups.repository import Repository
@@ -370,7 +370,7 @@ def test_restore_all_restores_every_space(user: User) -> None:
     shutil.rmtree(user.folder / "bk" / "runs")
     assert "no complete run" in user.run("backup", "restore", "bk", "--all", code=1)
     for path in (user.folder / "bk").rglob("backup.json"):
-        path.write_bytes(seal_document(re.sub(rb',"cluster":.*', b"}", path.read_bytes().splitlines()[0])))
+        path.write_bytes(append_document_checksum(re.sub(rb',"cluster":.*', b"}", path.read_bytes().splitlines()[0])))
     assert restore() == {"all-2"}, "the last moment at which anything was backed up"
     for words in (["--all", "all-1"], [], ["all-1", "--prefix", ""], ["--all", "--space", "x"]):
         user.run("backup", "restore", "bk", *words, code=2)

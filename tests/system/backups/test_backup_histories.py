@@ -18,7 +18,7 @@ import pytest
 
 import lastgood
 from lastgood_server.tools.backups.deleting import delete
-from lastgood_server.tools.backups.documents import NoBackup, Run
+from lastgood_server.tools.backups.documents import BackupNotFound, Run
 from lastgood_server.tools.backups.parts import open_parts
 from lastgood_server.tools.backups.repository import Repository
 from lastgood_server.tools.backups.restoring import Chain
@@ -146,7 +146,7 @@ class History:
 
     async def erase(self, name: str) -> None:
         self.erased.add(name)
-        with suppress(NoBackup, DamagedStream):
+        with suppress(BackupNotFound, DamagedStream):
             await delete(Repository(Memory(self.objects, self.traffic_rng)), name, None, self.now)
             self.counts["erase"] += 1
 

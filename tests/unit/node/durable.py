@@ -157,7 +157,7 @@ def everything(node: DurableNode) -> dict[str, object]:
         "updates": (
             registry.updates.seq,
             registry.updates.chain,
-            machine.of_updates.list_newest(None),
+            machine.update_reader.list_newest(None),
             registry.updates.next_due_ms,
         ),
         "events": (registry.events.seq, registry.events.dropped, machine.events(0, limit=10_000)),

@@ -284,5 +284,5 @@ def test_config_validates_sizes_and_derives_segment_size():
         JournalConfig(bytes_max=8192)
     with pytest.raises(ValueError):
         JournalConfig(bytes_max=1 << 20, segment_bytes=1 << 20)
-    assert JournalConfig(bytes_max=1 << 30).segment_size == 64 << 20
-    assert JournalConfig(bytes_max=64 << 20).segment_size == 16 << 20
+    assert JournalConfig(bytes_max=1 << 30).effective_segment_bytes == 64 << 20
+    assert JournalConfig(bytes_max=64 << 20).effective_segment_bytes == 16 << 20

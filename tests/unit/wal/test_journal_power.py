@@ -9,7 +9,7 @@ import pytest
 
 from lastgood_server.chaos.sim.disk import PowerCut, SimDisk
 from lastgood_server.wal.checks import Corrupt
-from lastgood_server.wal.group_sync import SyncMark
+from lastgood_server.wal.group_sync import SyncBatch
 from lastgood_server.wal.journal import JournalConfig, RaftJournal
 from tests.unit.wal.twin import SMALL, Twin, differences, random_step
 
@@ -140,7 +140,7 @@ def test_recovery_syncs_segment_rename_of_killed_process(cut_at):
     assert RaftJournal.open(disk, "/j", SMALL).last_index == last
 
 
-def given_up(disk: SimDisk, damaged_at: int) -> tuple[RaftJournal, SyncMark]:
+def given_up(disk: SimDisk, damaged_at: int) -> tuple[RaftJournal, SyncBatch]:
     """A journal with 20 entries whose second segment rots; the record that gives it up is not written yet."""
     journal = RaftJournal.open(disk, "/j", JournalConfig(bytes_max=1 << 16, segment_bytes=8_192))
     for index in range(1, 21):

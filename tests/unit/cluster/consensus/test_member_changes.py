@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from lastgood_server.cluster.consensus.member_changes import Changes
+from lastgood_server.cluster.consensus.member_changes import MembershipChanger
 from lastgood_server.cluster.consensus.seams import Declined, EntryCommitted, NotSubmitted
 from lastgood_server.node.log.members import Configuration, MemberRecord
 
@@ -35,7 +35,7 @@ def changes_of(members, *, configuration_index, committed):
         has_committed_in_its_term=lambda: True,
         visible_commit=lambda: committed,
     )
-    return Changes(core, core.membership, lambda command, done: pytest.fail("nothing is to be proposed"))
+    return MembershipChanger(core, core.membership, lambda command, done: pytest.fail("nothing is to be proposed"))
 
 
 @pytest.mark.parametrize(("committed", "kind"), [(6, NotSubmitted), (7, EntryCommitted)])

@@ -19,7 +19,7 @@ from lastgood_server.cluster.service.reading.barrier import Barrier
 from lastgood_server.cluster.service.reading.data import DataReads
 from lastgood_server.cluster.service.reading.metadata import MetadataReads
 from lastgood_server.cluster.service.reading.reads import Reads
-from lastgood_server.cluster.service.saved.states import States
+from lastgood_server.cluster.service.saved.states import StateReadHandlers
 from lastgood_server.cluster.telemetry.metrics import Metrics
 from lastgood_server.cluster.transfer.rate_limit import TokenBucket
 from lastgood_server.node.archive.retention_tiers import MINUTE_MS
@@ -59,7 +59,7 @@ class Member(World):
         self.reads = built(Reads, parts, barrier, asyncio.ensure_future)
         self.data_reads = built(DataReads, parts, barrier, self.reads)
         self.metadata_reads = built(MetadataReads, parts, barrier, self.reads, None)
-        self.states = built(States, parts, None, self.reads, None, None)
+        self.states = built(StateReadHandlers, parts, None, self.reads, None, None)
         self.server, self.filler = built(HistoryServer, parts, self.reads), built(GapFiller, parts)
 
     # The member is its own replica.

@@ -132,7 +132,7 @@ async def test_single_missed_change_is_not_reported_without_its_author(cluster_o
     await members.play(1)
     pinned = await third.reads.pin("room", f"lvc:{missed_lvc}", "linearizable")
     step = (await third.reads.steps_back_from(pinned))[0]
-    program = third.rig.machine.of_versions.author(step.author)[1]
+    program = third.rig.machine.version_reader.author(step.author)[1]
     assert (step.lvc, step.newer_ms, program) == (missed_lvc - 1, missed.at_ms, missed.program)
     for peer in third.peers():
         peer.is_reachable = False

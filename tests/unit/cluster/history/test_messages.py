@@ -28,7 +28,7 @@ EXCHANGES = [
         messages.GetSamples(50, GAPS, 0, True),
         [(SampleOffer(VersionInterval(8, 1, 2), 0, True, [(b"body", b"sums")]), True), (None, False)],
     ),
-    (messages.GetSample(7, 8), messages.SampleFacts(1, 300_000, 77, [0])),
+    (messages.GetSample(7, 8), messages.SampleMetadata(1, 300_000, 77, [0])),
     (messages.GetPages(7, 8, 0, [b"d" * 16]), {0: b"page"}),
 ]
 

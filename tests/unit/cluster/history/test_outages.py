@@ -346,7 +346,7 @@ async def test_gap_of_a_closed_and_reopened_room_is_not_skipped(cluster_of):
     await with_gap(members, lagging, turns=3)
     uid = lagging.rig.machine.space("room").uid
     members.apply(DeleteSpaceOp("room"), CreateSpaceOp("room"))
-    closed_room = lagging.rig.machine.of_versions.key_of(uid)
+    closed_room = lagging.rig.machine.version_reader.key_of(uid)
     read = partial(lagging.reads.pin_or_before, closed_room, f"lvc:{LVC_IN_GAP}", "linearizable")
     with pytest.raises(MissingHistory):
         await read()

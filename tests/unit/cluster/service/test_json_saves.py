@@ -14,7 +14,7 @@ from lastgood_server.chaos.sim.cluster.world import World
 from lastgood_server.cluster.sandbox import states as sandbox
 from lastgood_server.cluster.service.saved.decoding import Decoders
 from lastgood_server.cluster.service.saved.retry_detection import RetryDetector
-from lastgood_server.cluster.service.saved.saving import Saves
+from lastgood_server.cluster.service.saved.saving import SaveHandlers
 
 pytestmark = pytest.mark.promise(of="retries")
 
@@ -57,7 +57,7 @@ def load(world):
 def test_concurrent_saves_are_not_mixed(world, monkeypatch, path, epoch):
     """A save writes only the bytes that differ, so it must start again if another save changes its base."""
     if path == "sandbox":
-        monkeypatch.setattr(Saves, "_ranges_on_loop", lambda *_: None)
+        monkeypatch.setattr(SaveHandlers, "_ranges_on_loop", lambda *_: None)
     base = {"gold": 1, "map": "x" * 600, "wood": 1}
     save(world, base)
     first_state, second_state, responses = base | {"wood": 2}, base | {"gold": 2}, []

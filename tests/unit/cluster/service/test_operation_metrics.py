@@ -6,7 +6,7 @@ import pytest
 
 from lastgood.api import OPERATIONS
 from lastgood_server.cluster.answer import Answer
-from lastgood_server.cluster.service.status.measured import MEASURED, measured
+from lastgood_server.cluster.service.status.measured import MEASURED_OPERATIONS, measured
 
 
 @pytest.mark.parametrize(
@@ -28,4 +28,4 @@ def test_outcomes_are_counted_but_a_mistyped_label_is_not_a_failure(op, role, st
         snapshot_done=lambda seconds, ok: found.append(("snapshot", ok)),
     )
     measured(metrics, op, answers.append, is_leader=role == "leader")(Answer(status, None))
-    assert found == counted and len(answers) == 1 and {row.id for row in OPERATIONS} >= MEASURED
+    assert found == counted and len(answers) == 1 and {row.id for row in OPERATIONS} >= MEASURED_OPERATIONS

@@ -89,7 +89,7 @@ def make(
 
 def test_the_gate_checks_the_leadership_once_in_each_tick() -> None:
     pipeline, consensus, _, ticks = make()
-    replica, machine = Namespace(term=0, accepting_writes=True), Namespace(of_cluster=Namespace(level=LEVEL))
+    replica, machine = Namespace(term=0, accepting_writes=True), Namespace(cluster_reader=Namespace(level=LEVEL))
     gate = NewLeaderGate(
         None, machine=machine, pipeline=pipeline, replica=replica, succession=Namespace(halting_for_successor=None)
     )

@@ -66,7 +66,7 @@ class Machine:
         changed, self.changed, self.first_new_entry_ms = self.changed, set(), 0
         return changed
 
-    def is_unrecorded(self, uid: int) -> bool:
+    def has_uncollected_changes(self, uid: int) -> bool:
         return uid in self.changed
 
 

@@ -68,7 +68,7 @@ def opened(rig: Rig, *names: str, deadline_ms: int = DEADLINE_MS) -> UpdateInfo:
 
 
 def state(rig: Rig, identity: int) -> str:
-    return rig.machine.of_updates.get_or_refuse(identity, None).state
+    return rig.machine.update_reader.get_or_refuse(identity, None).state
 
 
 def test_open_update_takes_a_snapshot_and_allows_writes(rig: Rig) -> None:
@@ -99,7 +99,7 @@ def test_only_update_deadlines_count_cluster_downtime(rig: Rig, level: int, coun
     resume(rig, 20_000)
     assert rig.bytes_of("room-1") == (b"good room-1" if counts else b"bad! room-1")
     assert isinstance(rig.one(ConfirmUpdateOp(soon.id)), Refusal) == counts
-    assert rig.machine.of_updates.get_or_refuse(later.id, None).due_ms == rig.now_ms + (40_000 if counts else 60_000)
+    assert rig.machine.update_reader.get_or_refuse(later.id, None).due_ms == rig.now_ms + (40_000 if counts else 60_000)
     assert rig.machine.snapshot("other", "@brief").label == "brief"
 
 
@@ -158,7 +158,7 @@ def test_update_expires_at_its_deadline(rig: Rig) -> None:
     assert state(rig, info.id) == "open"
     rig.now_ms += 1
     rig.one(Tick())
-    ended = rig.machine.of_updates.get_or_refuse(info.id, "room-1")
+    ended = rig.machine.update_reader.get_or_refuse(info.id, "room-1")
     assert (ended.state, ended.ended_index) == ("expired", rig.index)
     assert rig.bytes_of("room-1") == b"good room-1"
     for late in (ConfirmUpdateOp(info.id), AbortUpdateOp(info.id), ConfirmUpdateOp(info.id, "room-1")):
@@ -193,9 +193,9 @@ def test_prefix_update_covers_all_matching_spaces(rig: Rig) -> None:
     rig.one(AbortUpdateOp(info.id, "room-2"))  # through either of them
     assert rig.bytes_of("room-1") == b"good room-1"
     assert [rig.machine.space(name).state for name in ("room-1", "room-2", "other")] == ["active"] * 3
-    assert rig.machine.of_updates.list_newest("room-2") == [
-        rig.machine.of_updates.get_or_refuse(info.id, None)
-    ] and not rig.machine.of_updates.list_newest("other")
+    assert rig.machine.update_reader.list_newest("room-2") == [
+        rig.machine.update_reader.get_or_refuse(info.id, None)
+    ] and not rig.machine.update_reader.list_newest("other")
     assert rig.one(ConfirmUpdateOp(info.id, "other")).code == "not_found"
 
 
@@ -267,7 +267,7 @@ def test_update_of_invalid_or_oversized_key_prefix_is_refused(rig: Rig, asked: O
     for start in range(0, 300, 100):
         rig.one(KvOp([KvStep("set", f"many/{number}") for number in range(start, start + 100)]))
     rig.one(KvOp([KvStep("set", "large", bytes(300 << 10))]))
-    assert rig.one(asked).code == code and not rig.machine.of_updates.list_newest(None)
+    assert rig.one(asked).code == code and not rig.machine.update_reader.list_newest(None)
 
 
 def test_update_of_several_spaces_runs_in_slices(rig: Rig) -> None:
@@ -289,7 +289,7 @@ def test_unavailable_space_prevents_the_whole_update(rig: Rig, names: list[str])
     refused = rig.one(OpenUpdateOp("v3", DEADLINE_MS, names))
     assert refused.code == ("not_found" if "none" in names else "update_in_progress")
     assert rig.machine.space("room-1").state == "active" and rig.machine.events(0) == before
-    assert [info.id for info in rig.machine.of_updates.list_newest(None)] == [1]
+    assert [info.id for info in rig.machine.update_reader.list_newest(None)] == [1]
 
 
 @pytest.mark.parametrize(
@@ -317,10 +317,10 @@ def test_unavailable_space_prevents_the_whole_update(rig: Rig, names: list[str])
 def test_invalid_update_operation_is_refused_without_effect(rig: Rig, asked: object, code: str) -> None:
     rig.one(CreateSpaceOp(".receive-" + "0a" * 16, policy={"ttl_s": 60.0}))
     opened(rig, "room-2")
-    before = rig.machine.list_spaces(), rig.machine.events(0), rig.machine.of_updates.list_newest(None)
+    before = rig.machine.list_spaces(), rig.machine.events(0), rig.machine.update_reader.list_newest(None)
     refused = rig.one(asked)  # type: ignore[arg-type]
     assert isinstance(refused, Refusal) and refused.code == code
-    assert (rig.machine.list_spaces(), rig.machine.events(0), rig.machine.of_updates.list_newest(None)) == before
+    assert (rig.machine.list_spaces(), rig.machine.events(0), rig.machine.update_reader.list_newest(None)) == before
 
 
 @pytest.mark.parametrize(
@@ -378,7 +378,7 @@ def test_retried_open_returns_the_stored_result(rig: Rig) -> None:
     key = Key("k", b"f" * 16)
     first = rig.one(OpenUpdateOp("v2", DEADLINE_MS, ["room-1"], ident=key))
     assert rig.one(OpenUpdateOp("v2", DEADLINE_MS, ["room-1"], ident=key)) == Replayed(first)
-    assert [info.id for info in rig.machine.of_updates.list_newest(None)] == [1]
+    assert [info.id for info in rig.machine.update_reader.list_newest(None)] == [1]
 
 
 @pytest.mark.parametrize("level", [BULK_OPERATIONS - 1, LEVEL])
@@ -402,16 +402,16 @@ def test_limits_on_open_and_ended_updates_are_enforced(level: int) -> None:
     assert opened(rig, "s0", "s3").id == 5
     rig.one(AbortUpdateOp(5))
     # Ended in the order 1, 4, 3, 2, 5: six spaces are kept of, the bound is three, so the first three are forgotten.
-    assert [info.id for info in rig.machine.of_updates.list_newest(None)] == [5, 2]
-    assert rig.machine.of_updates.get_or_refuse(4, None).code == "not_found"
-    assert not rig.machine.of_updates.list_newest("s1") and [
-        info.id for info in rig.machine.of_updates.list_newest("s0")
+    assert [info.id for info in rig.machine.update_reader.list_newest(None)] == [5, 2]
+    assert rig.machine.update_reader.get_or_refuse(4, None).code == "not_found"
+    assert not rig.machine.update_reader.list_newest("s1") and [
+        info.id for info in rig.machine.update_reader.list_newest("s0")
     ] == [
         5,
         2,
     ]
-    assert [info.id for info in rig.machine.of_updates.list_newest(None, before=5)] == [2]
-    assert [info.id for info in rig.machine.of_updates.list_newest(None, limit=1)] == [5]
+    assert [info.id for info in rig.machine.update_reader.list_newest(None, before=5)] == [2]
+    assert [info.id for info in rig.machine.update_reader.list_newest(None, limit=1)] == [5]
 
 
 def test_deadlines_of_ended_updates_are_discarded(rig: Rig) -> None:
@@ -447,16 +447,16 @@ def test_restart_during_an_open_update_changes_nothing(tmp_path) -> None:
         both(TakeSnapshotsOp(["a"]), RollbackOp("a", to_lvc=1), now_ms=1_004)
     both(Tick(), now_ms=6_002)
     assert [key for key, row in node.machine.registry.kv.below("k") if row.value == b"good"] == ["k"]
-    assert node.machine.of_updates.get_or_refuse(2, "a").state == "open"
+    assert node.machine.update_reader.get_or_refuse(2, "a").state == "open"
     both(Tx("b", [(0, memoryview(b"any"))]), now_ms=6_003)
     assert (
-        node.machine.of_updates.get_or_refuse(2, "a") == twin.machine.of_updates.get_or_refuse(2, "a")
-        and node.machine.of_updates.get_or_refuse(2, None).state == "expired"
+        node.machine.update_reader.get_or_refuse(2, "a") == twin.machine.update_reader.get_or_refuse(2, "a")
+        and node.machine.update_reader.get_or_refuse(2, None).state == "expired"
     )
     assert node.machine.read("a", 0, None).data == b"good"
     node.checkpoint()
     node = reopened(folder, node)
-    assert node.machine.of_updates.list_newest(None) == twin.machine.of_updates.list_newest(None)
+    assert node.machine.update_reader.list_newest(None) == twin.machine.update_reader.list_newest(None)
     meta, other = node.machine.freeze(whole=True).meta, twin.machine.freeze(whole=True).meta
     assert (meta.update_seq, meta.update_chain) == (other.update_seq, other.update_chain)
 
@@ -469,7 +469,7 @@ def test_evicted_updates_are_removed_from_the_checkpoint(tmp_path) -> None:
         node.apply(OpenUpdateOp("v", 50, ["a"]), ConfirmUpdateOp(number), now_ms=1)
         node.checkpoint()
     node = reopened(folder, node)
-    assert [info.id for info in node.machine.of_updates.list_newest(None)] == [5, 4]
+    assert [info.id for info in node.machine.update_reader.list_newest(None)] == [5, 4]
     assert sum(1 for _ in node.storage.store.rows("update")) == 2
 
 

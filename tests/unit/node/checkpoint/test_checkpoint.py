@@ -477,7 +477,7 @@ def test_history_read_restarts_after_install(tmp_path, monkeypatch):
     node.apply(CreateSpaceOp("a"), now_ms=1)
     for number in range(400):
         node.apply(Tx("a", [(10 * number, memoryview(b"x" * 300))]), now_ms=1)
-    slices = node.machine.of_versions.pin_version_slices("a", 100)
+    slices = node.machine.version_reader.pin_version_slices("a", 100)
     assert next(slices) is None
     image, undo = node.machine.freeze(whole=True), node.storage.undo
     for number, pieces in image.blobs.items():  # as a transfer does it: all records are written anew

@@ -11,8 +11,8 @@ from blake3 import blake3
 
 from lastgood.api.operation import Author
 from lastgood_server.node.archive import blocks
-from lastgood_server.node.archive.blocks import Entry
-from lastgood_server.node.archive.drafts import draft_of
+from lastgood_server.node.archive.blocks import BlockRun
+from lastgood_server.node.archive.drafts import make_draft
 from lastgood_server.node.archive.records import RecordCollector
 from lastgood_server.node.archive.run import Run
 from lastgood_server.node.log.commands import (
@@ -455,9 +455,9 @@ def test_archive_block_encoding_is_stable():
     for extent in rig.undo.extents(follower.position):
         gatherer.read(extent)
     (uid,) = gatherer.uids()
-    entries = [Entry(uid, 0, 4, 2, b"0123456789"), Entry(uid + 7, 9, 0, 1, b"thinned")]
+    entries = [BlockRun(uid, 0, 4, 2, b"0123456789"), BlockRun(uid + 7, 9, 0, 1, b"thinned")]
     changes = gatherer.of(uid, uid)
-    changes = draft_of(Run.of(changes.heads, 0), changes, b"0123456789", has_images=True, prefix_bytes=4096).records
+    changes = make_draft(Run.of(changes.heads, 0), changes, b"0123456789", has_images=True, prefix_bytes=4096).records
     encoded = blocks.encode(entries, changes, zstandard.ZstdCompressor())
     golden("archive-block.bin", b"".join(map(zstandard.decompress, encoded)))
     block = blocks.Block(encoded, zstandard.ZstdDecompressor())

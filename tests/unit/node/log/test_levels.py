@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from lastgood_server.node.checkpoint.recovery import open_storage
-from lastgood_server.node.checkpoint.rows import HEAD_KEY, STATE, CheckpointHead, unseal
+from lastgood_server.node.checkpoint.rows import HEADER_KEY, STATE, CheckpointHeader, unseal
 from lastgood_server.node.log.commands import Audit, CreateSpaceOp, RaiseLevel
 from lastgood_server.node.log.levels import FIRST_BUILD, LEVEL, Build, NewerLevel
 from lastgood_server.node.log.limits import SPACES_MAX, StateLimits
@@ -34,7 +34,7 @@ def raised(folder: Path, build: Build = SECOND) -> DurableNode:
 
 def head(node: DurableNode) -> bytes:
     store = node.storage.store
-    return bytes(unseal(store.path, STATE, HEAD_KEY, store.get(STATE, HEAD_KEY) or b""))
+    return bytes(unseal(store.path, STATE, HEADER_KEY, store.get(STATE, HEADER_KEY) or b""))
 
 
 def files(folder: Path) -> dict[str, str]:
@@ -79,7 +79,7 @@ def test_restart_recovers_the_level_from_checkpoint_and_log(tmp_path):
 def test_checkpoint_head_encoding_is_stable(tmp_path):
     raw = head(raised(tmp_path))
     assert raw.hex() == GOLDEN.read_text().strip(), "it is written differently now: that needs a new version"
-    assert msgspec.msgpack.decode(raw, type=CheckpointHead).meta.extended_meta == ExtendedMeta(SECOND, LIMITS)
+    assert msgspec.msgpack.decode(raw, type=CheckpointHeader).meta.extended_meta == ExtendedMeta(SECOND, LIMITS)
 
 
 def test_a_release_without_levels_refuses_the_state(tmp_path):

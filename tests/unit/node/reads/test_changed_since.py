@@ -76,10 +76,10 @@ class World:
     ) -> SpacesRolledBack | Refusal:
         """As the leader does it; what it was is taken from `was`."""
         rig, machine = self.rig, self.rig.machine
-        counter = run_to_completion(machine.of_rollbacks.counter_slices(at_ms))
+        counter = run_to_completion(machine.rollback_reader.counter_slices(at_ms))
         snapshot_index = rig.one(BulkSnapshotOp(prefix, counter)).index
         between()
-        since = run_to_completion(machine.of_rollbacks.changed_since_slices(prefix, at_ms, counter, snapshot_index))
+        since = run_to_completion(machine.rollback_reader.changed_since_slices(prefix, at_ms, counter, snapshot_index))
         if isinstance(since, Refusal):
             return since
         take, small, packed = machine.registry.bulk.snapshot_at_index(snapshot_index), [], []
@@ -216,8 +216,8 @@ def test_scan_yields_for_each_space_that_it_may_unpack() -> None:
     rig.now_ms += 60_000
     rig.apply(*[Tx(name, [(0, memoryview(b"x"))]) for name in names])
     snapshot_index = rig.one(BulkSnapshotOp("a", counter)).index
-    found = run_to_completion(rig.machine.of_rollbacks.changed_since_slices("a", at_ms, counter, snapshot_index))
-    *pieces, told = rig.machine.of_rollbacks.past_states_slices(found.changed, at_ms, snapshot_index)
+    found = run_to_completion(rig.machine.rollback_reader.changed_since_slices("a", at_ms, counter, snapshot_index))
+    *pieces, told = rig.machine.rollback_reader.past_states_slices(found.changed, at_ms, snapshot_index)
     assert sorted(found.changed) == sorted(names) and len(pieces) >= len(names)
     assert {(one.base, one.lvc, one.size) for one in told.older_states} == {(1, 0, 0)} and told.processed_count == len(
         names
@@ -269,7 +269,7 @@ def test_space_with_pending_rollback_counts_once_towards_the_limit(monkeypatch: 
     monkeypatch.setattr(sinces, "CHANGED_SPACES_MAX", len(names))
     assert rig.machine.registry.bulk.pending
     found = run_to_completion(
-        rig.machine.of_rollbacks.changed_since_slices("a", at_ms, rig.machine.registry.counter, 0)
+        rig.machine.rollback_reader.changed_since_slices("a", at_ms, rig.machine.registry.counter, 0)
     )
     assert sorted(found.changed) == sorted(names)
 

@@ -106,7 +106,7 @@ class Life:
 
     def taken_back(self, number: int, state: str) -> None:
         prefix, _, then = self.model.updates.pop(number)
-        info = self.node.machine.of_updates.get_or_refuse(number, None)
+        info = self.node.machine.update_reader.get_or_refuse(number, None)
         made = [name for name in self.model.now if info.covers(name) and name not in then]
         self.model.gone = [one for one in self.model.gone if one[0] not in then or one[0] in self.model.now]
         assert (info.state, info.made or 0) == (state, len(made)), (number, made)
@@ -212,7 +212,7 @@ class Life:
         prefix = rng.choice(PREFIXES) if prefix is None else prefix
         parts = rng.choice([share for share in (0, 3_000, 6_000, 10_000) if share >= parts])
         testers = [name for name in model.below(prefix) if rng.random() < 0.2][: self.limits.update_spaces_max]
-        before = self.node.machine.of_updates.get_or_refuse(number, None)
+        before = self.node.machine.update_reader.get_or_refuse(number, None)
         outcome = self.do(GrowUpdateOp(number, 60_000, prefix, parts, testers))
         if self.near(prefix, number):
             assert outcome.code == "update_in_progress"
@@ -245,7 +245,7 @@ class Life:
         """Before an update that has ended, however it did."""
         model = self.model
         number = self.rng.choice(sorted(model.ended))
-        info = self.node.machine.of_updates.get_or_refuse(number, None)
+        info = self.node.machine.update_reader.get_or_refuse(number, None)
         done = self.do(RollbackSpacesOp(f"update:{number}"))
         if isinstance(done, Refusal):
             assert done.code in ("update_in_progress", "not_found"), done
@@ -316,7 +316,7 @@ class Life:
     def _before(self, number: int, name: str) -> str:
         """The snapshot that the update took of the space."""
         found = [info.id for info in self.node.machine.snapshots(name) if info.reason == "update"]
-        info = self.node.machine.of_updates.get_or_refuse(number, name)
+        info = self.node.machine.update_reader.get_or_refuse(number, name)
         return str(next((part.snapshot for part in info.parts if part.space == name), found[0] if found else 0))
 
 
@@ -408,7 +408,7 @@ def test_space_deleted_during_a_confirmed_update_stays_deleted(rig: Rig) -> None
     update = rig.one(OpenUpdateOp("v", 60_000, prefix=""))
     write(rig, b"new")
     rig.one(DeleteSpaceOp("a1"))
-    assert [info.state for info in rig.machine.of_updates.list_newest("a1")] == ["open"], (
+    assert [info.state for info in rig.machine.update_reader.list_newest("a1")] == ["open"], (
         "whoever knows only the name finds it"
     )
     rig.one(CreateSpaceOp("c1"))

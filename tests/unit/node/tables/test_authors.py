@@ -36,7 +36,7 @@ def rig() -> Rig:
 
 def by(rig: Rig, name: str = "a") -> list[Author | None]:
     """Authors of all versions, newest first."""
-    rows = next(found for found in rig.machine.of_versions.version_slices(name) if found is not None)
+    rows = next(found for found in rig.machine.version_reader.version_slices(name) if found is not None)
     return [rig.machine.registry.authors.get(row.author) for row in rows]
 
 

@@ -12,7 +12,7 @@ from lastgood_server.node.log.commands import CreateSpaceOp, RollbackOp, Tx
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.undo.window import UndoBook
 from lastgood_server.wal.checks import FailStop
-from lastgood_server.wal.frame import HEAD_BYTES
+from lastgood_server.wal.frame import FRAME_HEADER_BYTES
 from lastgood_server.wal.undo_log import OFFSET_BITS
 from tests.unit.node.durable import DurableNode, Looks
 
@@ -48,7 +48,7 @@ def living(node: DurableNode) -> dict[int, int]:
     for blob in node.machine.registry.undo_book.blobs.values():
         for position, nbytes in blob.pieces:
             segment = position >> OFFSET_BITS
-            found[segment] = found.get(segment, 0) + HEAD_BYTES + nbytes
+            found[segment] = found.get(segment, 0) + FRAME_HEADER_BYTES + nbytes
     return found
 
 
@@ -117,7 +117,9 @@ def test_corrupt_record_stays_while_others_are_moved(tmp_path):
     blobs = [blob for blob in book.blobs.values() if blob.pieces[0][0] >> OFFSET_BITS in thin]
     assert len(blobs) >= 2
     position, nbytes = blobs[0].pieces[0]
-    disk.flip(undo._segments[position >> OFFSET_BITS].file.path, (position & 0xFFFFFFFF) + HEAD_BYTES + nbytes // 2)
+    disk.flip(
+        undo._segments[position >> OFFSET_BITS].file.path, (position & 0xFFFFFFFF) + FRAME_HEADER_BYTES + nbytes // 2
+    )
     node.checkpoint()
     assert node.storage.base.index == len(node.log)
     assert blobs[0].pieces == ((position, nbytes),)

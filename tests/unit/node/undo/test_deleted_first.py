@@ -147,8 +147,8 @@ def crowd_out(rig: Rig) -> None:
 def found_since(rig: Rig, at_ms: int) -> tuple[list[str], list[str]]:
     machine = rig.machine
     since = run_to_completion(
-        machine.of_rollbacks.changed_since_slices(
-            "room-", at_ms, run_to_completion(machine.of_rollbacks.counter_slices(at_ms)), 0
+        machine.rollback_reader.changed_since_slices(
+            "room-", at_ms, run_to_completion(machine.rollback_reader.counter_slices(at_ms)), 0
         )
     )
     return sorted(since.changed), [name for name, _, _ in since.undated_spaces]

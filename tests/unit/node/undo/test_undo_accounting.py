@@ -22,7 +22,7 @@ from lastgood_server.node.pages.heap import HeapFull
 from lastgood_server.node.pages.page_table import Leaf
 from lastgood_server.node.undo.record import without_holes
 from lastgood_server.wal.checks import FailStop
-from lastgood_server.wal.frame import HEAD_BYTES
+from lastgood_server.wal.frame import FRAME_HEADER_BYTES
 from lastgood_server.wal.undo_log import OFFSET_BITS
 from tests.compat.random_log import RandomLog
 from tests.tiers import slow_after
@@ -238,7 +238,7 @@ class Follower:
         wanted: Counter[int] = Counter()
         pieces = [piece for blob in book.blobs.values() for piece in without_holes(blob.pieces)]
         for position, nbytes in [*pieces, *(self.image.pieces if self.image is not None else ())]:
-            wanted[position >> OFFSET_BITS] += HEAD_BYTES + nbytes
+            wanted[position >> OFFSET_BITS] += FRAME_HEADER_BYTES + nbytes
         assert {
             number: segment.live_bytes for number, segment in undo._segments.items() if segment.live_bytes
         } == wanted

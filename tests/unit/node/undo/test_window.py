@@ -11,12 +11,12 @@ from hypothesis import strategies as st
 
 from lastgood_server.node.log.limits import POSITION_BITS, StateLimits
 from lastgood_server.node.undo.eviction import GROUPS, NEIGHBOURS, STALE_KEYS_SLACK, EvictionQueue
-from lastgood_server.node.undo.record import HEAD
+from lastgood_server.node.undo.record import RECORD_HEADER
 from lastgood_server.node.undo.window import ENTRY, TRIM_RECORDS, UndoBook, UndoWindow
 
 
 @given(
-    counted=st.lists(st.integers(HEAD.size, 2 * HEAD.size), min_size=1, max_size=40),
+    counted=st.lists(st.integers(RECORD_HEADER.size, 2 * RECORD_HEADER.size), min_size=1, max_size=40),
     dead=st.integers(0, 5),
     bytes_max=st.integers(0, 4_000),
     records_max=st.integers(1, 45),

@@ -45,7 +45,7 @@ def test_parts_are_linked_in_a_ring_and_applied_once(rig):
 def test_rejected_part_prevents_all_writes(rig, last_part, code):
     refusal = rig.one(ops.JointTx([ops.Tx("a1", WRITES), last_part], TX_ID))
     assert (refusal.code, refusal.extra["space"]) == (code, last_part.space)
-    assert rig.machine.space("a1").lvc == 0 and not rig.machine.of_cluster.has_atomic_saves
+    assert rig.machine.space("a1").lvc == 0 and not rig.machine.cluster_reader.has_atomic_saves
 
 
 def test_update_must_cover_all_spaces_or_none(rig):

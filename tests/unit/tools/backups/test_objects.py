@@ -18,8 +18,8 @@ from aiohttp import web
 
 from lastgood_server.tools.backups.objects import (
     DirectoryStorage,
-    NoObject,
     ObjectExists,
+    ObjectNotFound,
     ObjectStorage,
     ObjectTooLarge,
     StorageFailed,
@@ -75,7 +75,7 @@ async def names(objects: ObjectStorage, prefix: str) -> list[tuple[str, int]]:
 
 async def test_objects_can_be_stored_read_listed_and_deleted(objects: ObjectStorage) -> None:
     assert await names(objects, "") == []
-    with pytest.raises(NoObject):
+    with pytest.raises(ObjectNotFound):
         await objects.get("a/b")
     await objects.put("a/b", b"one")
     await objects.put("a/b", b"three")

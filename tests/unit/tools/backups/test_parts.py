@@ -10,15 +10,15 @@ import pytest
 
 from lastgood_server.cluster.transfer.frames import PageCodec
 from lastgood_server.tools.backups import parts
-from lastgood_server.tools.streams.format import DamagedStream, StreamHead
+from lastgood_server.tools.streams.format import DamagedStream, StreamHeader
 from lastgood_server.tools.streams.outgoing import ByteCounter, OutgoingStream
 from lastgood_server.tools.streams.page_selection import PageSet
-from lastgood_server.tools.streams.sinks import OtherStream
+from lastgood_server.tools.streams.sinks import ConflictingStream
 from tests.unit.tools.streams.memory_repository import Memory
 from tests.unit.tools.streams.sample_streams import frames, head, taken
 
 
-def outgoing(of: StreamHead) -> OutgoingStream:
+def outgoing(of: StreamHeader) -> OutgoingStream:
     return OutgoingStream(None, None, of, PageSet(), ByteCounter())
 
 
@@ -39,7 +39,7 @@ async def test_concurrent_uploads_of_different_streams_do_not_mix(seed: int, mon
     assert heads[0].frames > 2
     sent = (parts.put_stream(outgoing(of), Memory(kept, chance), "", PageCodec.RAW) for of in heads)
     told = await asyncio.gather(*sent, return_exceptions=True)
-    assert [type(one) for one in told if isinstance(one, BaseException)] == [OtherStream]
+    assert [type(one) for one in told if isinstance(one, BaseException)] == [ConflictingStream]
     there = heads[1 if isinstance(told[0], BaseException) else 0]
     assert taken(b"".join(kept[name] for name in sorted(kept)))[0] == there
 

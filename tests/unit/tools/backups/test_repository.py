@@ -15,14 +15,14 @@ import lastgood
 from lastgood_server.tools.backups.begin import keep_intent_alive
 from lastgood_server.tools.backups.documents import (
     VERSION,
+    AmbiguousBackup,
+    BackupNotFound,
     DeletionMark,
-    NoBackup,
-    SeveralSpaces,
+    append_document_checksum,
     backup_id,
     life_number,
     parse_utc_time,
     rfc3339,
-    seal_document,
 )
 from lastgood_server.tools.backups.objects import DirectoryStorage
 from lastgood_server.tools.backups.repository import ABANDONED_AFTER, UPLOAD_DURATION_MAX, Repository
@@ -142,7 +142,7 @@ async def test_spaces_with_the_same_name_are_selected_and_pruned_separately() ->
     assert await repository.backup("a", ours[0].id, preferred_origin=theirs[0].origin) == ours[0]
     # In a third cluster, perhaps after a disaster, nobody can know which one is meant.
     for preferred_origin in (None, SPACE._replace(born="just now")):
-        with pytest.raises(SeveralSpaces, match=f"a@{ours[-1].id} .*a@{theirs[-1].id}"):
+        with pytest.raises(AmbiguousBackup, match=f"a@{ours[-1].id} .*a@{theirs[-1].id}"):
             await repository.backup("a", None, preferred_origin=preferred_origin)
     assert await repository.prune(theirs[0].origin, LAST, NOW) == [theirs[1].id, theirs[0].id]
     assert await repository.backups("a") == [*ours, theirs[-1]]
@@ -160,7 +160,7 @@ async def test_backup_that_is_pruned_while_in_progress_is_not_committed() -> Non
     assert await repository.prune(SPACE, RetentionRules(), NOW + ABANDONED_AFTER + timedelta(days=1)) == []
     assert set(kept) == before
     await repository.objects.put(second, b"x")
-    with pytest.raises(NoBackup, match=first):
+    with pytest.raises(BackupNotFound, match=first):
         await repository.commit(one, {first, second})
     assert len(await intact(kept)) == 2
     # While it is being deleted as well: all is still there, but not for long.
@@ -169,7 +169,7 @@ async def test_backup_that_is_pruned_while_in_progress_is_not_committed() -> Non
     ahead = NOW + ABANDONED_AFTER + timedelta(days=1)
     gone = asyncio.ensure_future(Repository(deleting).prune(SPACE, RetentionRules(), ahead))
     await deleting.reached.wait()
-    with pytest.raises(NoBackup, match="run the command again"):
+    with pytest.raises(BackupNotFound, match="run the command again"):
         await repository.commit(one, {first, second})
     deleting.may_go_on.set()
     await gone
@@ -251,7 +251,7 @@ async def test_backup_cannot_begin_on_a_marked_or_missing_base() -> None:
     kept = await filled(3)
     repository = Repository(Memory(kept, random.Random(1)))
     mark = DeletionMark(version=VERSION, id=identity(99), space="a", ids=[identity(0)], begun=rfc3339(NOW))
-    await repository.objects.put(f"doomed/a/{mark.id}.json", seal_document(msgspec.json.encode(mark)))
+    await repository.objects.put(f"doomed/a/{mark.id}.json", append_document_checksum(msgspec.json.encode(mark)))
     assert not await repository.begin(intent(3, 2))
     assert not await repository.begin(intent(3, 77))
     assert await repository.begin(intent(3, None))
@@ -262,12 +262,12 @@ async def test_foreign_and_corrupt_documents_are_reported() -> None:
     for raw, kind in (
         (b"", DamagedStream),
         (msgspec.json.encode(one), DamagedStream),
-        (seal_document(msgspec.json.encode(one)).replace(b'"lvc":0', b'"lvc":1'), DamagedStream),
-        (seal_document(b"{"), DamagedStream),
-        (seal_document(b"[]"), DamagedStream),
-        (seal_document(msgspec.json.encode(msgspec.structs.replace(one, version=2))), NewerStream),
-        (seal_document(msgspec.json.encode(msgspec.structs.replace(one, id="../../x"))), DamagedStream),
-        (seal_document(msgspec.json.encode(msgspec.structs.replace(one, space="b"))), DamagedStream),
+        (append_document_checksum(msgspec.json.encode(one)).replace(b'"lvc":0', b'"lvc":1'), DamagedStream),
+        (append_document_checksum(b"{"), DamagedStream),
+        (append_document_checksum(b"[]"), DamagedStream),
+        (append_document_checksum(msgspec.json.encode(msgspec.structs.replace(one, version=2))), NewerStream),
+        (append_document_checksum(msgspec.json.encode(msgspec.structs.replace(one, id="../../x"))), DamagedStream),
+        (append_document_checksum(msgspec.json.encode(msgspec.structs.replace(one, space="b"))), DamagedStream),
     ):
         repository = Repository(Memory({f"{one.prefix}backup.json": raw}, random.Random(1)))
         backups, damaged = await repository.list_standalone_backups("a")
@@ -309,9 +309,9 @@ async def test_missing_base_is_reported() -> None:
     kept = await filled(3)
     repository = Repository(Memory(kept, random.Random(1)))
     del kept[f"{backup(1, 0).prefix}backup.json"]
-    with pytest.raises(NoBackup, match=f"builds on {identity(1)}"):
+    with pytest.raises(BackupNotFound, match=f"builds on {identity(1)}"):
         repository.chain(await repository.backup("a", None), await repository.backups("a"))
-    with pytest.raises(NoBackup, match="no backup of b"):
+    with pytest.raises(BackupNotFound, match="no backup of b"):
         await repository.backup("b", None)
 
 

@@ -10,15 +10,15 @@ import pytest
 from lastgood_server.tools.backups import runs
 from lastgood_server.tools.backups.documents import (
     VERSION,
-    NoBackup,
+    AmbiguousBackup,
+    BackupNotFound,
     Origin,
     Owner,
     Run,
-    SeveralSpaces,
     SpaceInRun,
+    append_document_checksum,
     new_id,
     runs_directory,
-    seal_document,
 )
 from lastgood_server.tools.backups.repository import Repository
 from tests.unit.tools.streams.memory_repository import Memory, at
@@ -38,12 +38,12 @@ async def note(
         cluster_key=key, prefix=prefix, keep=(0,) * 5,
         spaces={name: SpaceInRun(backup, 1, "") for name, backup in spaces.items()},
     )  # fmt: skip
-    await repository.objects.put(f"runs/{run.space}/{run.id}.json", seal_document(msgspec.json.encode(run)))
+    await repository.objects.put(f"runs/{run.space}/{run.id}.json", append_document_checksum(msgspec.json.encode(run)))
 
 
 async def test_restore_prefers_own_runs_and_rejects_an_ambiguous_cluster() -> None:
     repository = Repository(Memory({}, random.Random(1)))
-    with pytest.raises(NoBackup):
+    with pytest.raises(BackupNotFound):
         await consistent(repository, "", None, NEW)
     await note(repository, "one", "", 1, {"a": "a1", "b": "b1"})
     await note(repository, "one", "", 2, {"a": "a2", "b": "b1"})
@@ -57,9 +57,9 @@ async def test_restore_prefers_own_runs_and_rejects_an_ambiguous_cluster() -> No
     await note(repository, "two", "", 5, {"a": "a5"})
     assert await consistent(repository, "", None, ONE) == {"a": "a2", "b": "b1"}
     assert await consistent(repository, "", None, TWO) == await consistent(repository, "", "two", ONE) == {"a": "a5"}
-    with pytest.raises(SeveralSpaces, match="one, two; select one with --cluster"):
+    with pytest.raises(AmbiguousBackup, match="one, two; select one with --cluster"):
         await consistent(repository, "", None, NEW)
-    with pytest.raises(NoBackup, match="it has none of three"):
+    with pytest.raises(BackupNotFound, match="it has none of three"):
         await consistent(repository, "", "three", NEW)
 
 
@@ -67,9 +67,9 @@ async def test_restore_to_a_time_never_falls_back_to_another_cluster() -> None:
     repository = Repository(Memory({}, random.Random(1)))
     await note(repository, "one", "", 1, {"a": "a1"}, key="k1")  # the lost one
     await note(repository, "two", "", 5, {"a": "a5"}, key="k2")  # its successor, whose older runs have gone
-    with pytest.raises(SeveralSpaces, match=r"one \(k1\), two \(k2\); select one with --cluster"):
+    with pytest.raises(AmbiguousBackup, match=r"one \(k1\), two \(k2\); select one with --cluster"):
         await consistent(repository, "", None, NEW, at(3))
-    with pytest.raises(NoBackup, match=r"no run covering the requested spaces of two \(k2\) that had ended by"):
+    with pytest.raises(BackupNotFound, match=r"no run covering the requested spaces of two \(k2\) that had ended by"):
         await consistent(repository, "", None, TWO, at(3))
     assert await consistent(repository, "", "one", TWO, at(3)) == {"a": "a1"}
     assert await consistent(repository, "", None, TWO, at(6)) == {"a": "a5"}
@@ -85,7 +85,7 @@ async def test_clusters_with_the_same_name_are_distinguished_by_key() -> None:
     await note(repository, "one", "", 3, {"a": "a3"}, key="k3")
     assert await consistent(repository, "", None, ONE) == await consistent(repository, "", "k1", NEW) == {"a": "a2"}
     for asked in (None, "one"):
-        with pytest.raises(SeveralSpaces, match=r"one \(k1\), one \(k3\)"):
+        with pytest.raises(AmbiguousBackup, match=r"one \(k1\), one \(k3\)"):
             await consistent(repository, "", asked, NEW)
 
 

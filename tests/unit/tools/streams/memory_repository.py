@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 from datetime import UTC, datetime, timedelta
 
 from lastgood_server.tools.backups.documents import VERSION, Backup, Intent, Origin, rfc3339
-from lastgood_server.tools.backups.objects import NoObject, ObjectExists, ObjectInfo
+from lastgood_server.tools.backups.objects import ObjectExists, ObjectInfo, ObjectNotFound
 from lastgood_server.tools.backups.repository import Repository
 from lastgood_server.tools.backups.retention import RetentionRules
 
@@ -51,7 +51,7 @@ class Memory:
     async def get(self, name: str) -> bytes:
         await self._turn()
         if name not in self.kept:
-            raise NoObject(name)
+            raise ObjectNotFound(name)
         return self.kept[name]
 
     async def find(self, prefix: str) -> AsyncIterator[ObjectInfo]:

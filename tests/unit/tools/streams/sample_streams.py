@@ -8,10 +8,10 @@ from lastgood_server.cluster.transfer.frames import PageCodec
 from lastgood_server.tools.streams.format import (
     PageFrame,
     StreamDecoder,
-    StreamHead,
+    StreamHeader,
     encode_end,
-    encode_head,
     encode_pages,
+    encode_stream_header,
     split_frames,
     stream_id,
 )
@@ -21,7 +21,7 @@ POLICY = {"dirty_ratio": 0.15, "ring": 16, "ttl_s": None}
 
 def head(
     pages: int, *, page_size: int = 4096, size: int | None = None, base: bytes | None = None, **more
-) -> StreamHead:
+) -> StreamHeader:
     facts = {
         "space": "room-1",
         "uid": 3,
@@ -37,14 +37,14 @@ def head(
         "pages": pages,
         "policy": POLICY,
     }
-    return StreamHead(**{**facts, **more})
+    return StreamHeader(**{**facts, **more})
 
 
-def frames(of: StreamHead, seed: int = 1, codec: PageCodec = PageCodec.RAW, gaps: bool = False) -> list[bytes]:
+def frames(of: StreamHeader, seed: int = 1, codec: PageCodec = PageCodec.RAW, gaps: bool = False) -> list[bytes]:
     """Head, frames of pages, end. With `gaps` every third page is left out."""
     chance, identity = random.Random(seed), stream_id(of)
     numbers = [page for page in range(10 * of.pages) if not gaps or page % 3][: of.pages]
-    made = [encode_head(of)]
+    made = [encode_stream_header(of)]
     for number in range(of.frames):
         mine = numbers[number * of.frame_pages : (number + 1) * of.frame_pages]
         runs: list[tuple[int, int]] = []
@@ -65,9 +65,9 @@ def taken(raw: bytes) -> list[object]:
 
 def pages(raw: bytes) -> dict[int, bytes]:
     found: dict[int, bytes] = {}
-    of: StreamHead | None = None
+    of: StreamHeader | None = None
     for item in taken(raw):
-        if isinstance(item, StreamHead):
+        if isinstance(item, StreamHeader):
             of = item
         if isinstance(item, PageFrame) and of is not None:
             at = 0

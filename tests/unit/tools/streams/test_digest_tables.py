@@ -9,7 +9,7 @@ import pytest
 
 from lastgood_server.tools.backups import digest_tables
 from lastgood_server.tools.backups.digest_tables import decode_table, encode_table, put_tables, stored_rows
-from lastgood_server.tools.backups.objects import DirectoryStorage, NoObject
+from lastgood_server.tools.backups.objects import DirectoryStorage, ObjectNotFound
 from lastgood_server.tools.streams.format import DamagedStream, NewerStream
 
 GOLDEN = Path(__file__).parents[3] / "golden" / "streams"
@@ -51,7 +51,7 @@ async def test_large_table_is_split_into_several_objects(tmp_path: Path, monkeyp
     async for rows in stored_rows(folder, "x/", count):
         found |= rows
     assert found == whole
-    with pytest.raises(NoObject):
+    with pytest.raises(ObjectNotFound):
         async for _ in stored_rows(folder, "x/", 4):
             pass
     await folder.put("x/digests-00000000", encode_table(dict(list(whole.items())[4:8])))

@@ -18,12 +18,12 @@ from lastgood_server.tools.streams.format import (
     NewerStream,
     PageFrame,
     StreamDecoder,
-    StreamHead,
+    StreamHeader,
     TruncatedStream,
-    decode_frame_head,
+    decode_stream_frame_header,
     encode_end,
-    encode_head,
     encode_pages,
+    encode_stream_header,
     split_frames,
     stream_id,
 )
@@ -113,7 +113,7 @@ def test_resumed_stream_may_omit_leading_frames() -> None:
 def test_pages_out_of_order_or_bounds_are_refused() -> None:
     of = head(4, size=6 * 4096)
     for runs in ([(3, 1), (0, 3)], [(0, 2), (1, 2)], [(0, 3)], [(0, 5)], [(3, 4)], [(0, 4), (4, 0)]):
-        raw = encode_head(of) + encode_pages(stream_id(of), 0, runs, bytes(4 * 4096), PageCodec.LZ4)
+        raw = encode_stream_header(of) + encode_pages(stream_id(of), 0, runs, bytes(4 * 4096), PageCodec.LZ4)
         with pytest.raises(DamagedStream):
             taken(raw)
 
@@ -124,12 +124,12 @@ def test_lengths_are_bounded_before_anything_is_read() -> None:
         for at, value in changes.items():
             fields[at - 0] = value
         with pytest.raises(DamagedStream):
-            decode_frame_head(FRAME.pack(*fields))
+            decode_stream_frame_header(FRAME.pack(*fields))
     assert BODY_BYTES_MAX < 2 * FRAME_BYTES
 
 
 def test_newer_version_is_reported_as_unsupported() -> None:
-    raw = bytearray(encode_head(head(1)))
+    raw = bytearray(encode_stream_header(head(1)))
     raw[5] = 2
     with pytest.raises(NewerStream, match="version 2"):
         taken(bytes(raw))
@@ -160,10 +160,10 @@ def test_invalid_headers_are_rejected() -> None:
         {"policy": {"ring": 0.5}},  # was found when all had arrived, by a traceback
     ):
         with pytest.raises(DamagedStream):
-            taken(encode_head(head(**{"pages": 1, **more})))
+            taken(encode_stream_header(head(**{"pages": 1, **more})))
 
 
 def test_empty_snapshot_round_trips() -> None:
     of = head(0, size=0)
-    assert taken(encode_head(of) + encode_end(stream_id(of), of)) == [of, EndFrame(of.root, 0, 0)]
-    assert isinstance(taken(encode_head(of))[0], StreamHead)
+    assert taken(encode_stream_header(of) + encode_end(stream_id(of), of)) == [of, EndFrame(of.root, 0, 0)]
+    assert isinstance(taken(encode_stream_header(of))[0], StreamHeader)
