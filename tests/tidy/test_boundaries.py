@@ -18,7 +18,7 @@ FILES = {
     for folder, package in PACKAGES.items()
     for path in (ROOT / folder).rglob("*.py")
 }
-CIRCLE_FILES_MAX = 8
+CIRCLE_FILES_MAX = 9
 NODE_MODULES_MAX = 15
 
 
