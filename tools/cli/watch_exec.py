@@ -34,6 +34,7 @@ RANGE_BYTES: Final = 1024 * 1024  # the largest range that nodes send in one pie
 CHUNK_BYTES: Final = 64 * 1024
 RETRY_DELAY_S_MAX: Final = 300.0
 STALL_S: Final = 3.0  # silence after which a node is probed, and the time limit of the probe
+STOP_RETRY_S: Final = 0.2
 SAVED_OBJECT_MAGICS: Final = (b"LGST", b"LGMM")  # the first bytes of the formats in lastgood/memento
 RETRYABLE_STATUSES: Final = frozenset({429, 500, 502, 503, 504})
 REDIRECT_STATUSES: Final = frozenset({307, 421})
@@ -427,12 +428,27 @@ def watch(options: WatchOptions) -> None:
             time.sleep(max(0.0, started_s + options.every_s - time.monotonic()))
 
 
+def _stop(signal_number: int, _frame: object) -> None:
+    """Raises an exception that ends the watcher, and starts a timer that raises one again if it is lost.
+
+    Python discards the exception if the signal interrupts a finalizer, such as that of a process or an HTTP response.
+    """
+    is_cleaning_up = isinstance(sys.exception(), SystemExit | KeyboardInterrupt)
+    if signal_number == signal.SIGALRM and is_cleaning_up:
+        return
+    signal.signal(signal.SIGALRM, _stop)
+    signal.setitimer(signal.ITIMER_REAL, STOP_RETRY_S, STOP_RETRY_S)
+    raise KeyboardInterrupt if signal_number == signal.SIGINT else SystemExit(0)
+
+
 def main() -> None:
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
     try:
+        signal.signal(signal.SIGTERM, _stop)
+        if signal.getsignal(signal.SIGINT) != signal.SIG_IGN:  # a shell starts background jobs with SIGINT ignored
+            signal.signal(signal.SIGINT, _stop)
         watch(WatchOptions(**json.loads(sys.argv[1])))
-    except KeyboardInterrupt:
-        pass
+    except (SystemExit, KeyboardInterrupt):
+        signal.setitimer(signal.ITIMER_REAL, 0)
 
 
 if __name__ == "__main__":

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import json
+import os
 import subprocess
+import sys
 from pathlib import Path
 from typing import IO, Any
 from unittest.mock import Mock
@@ -64,3 +67,37 @@ def test_backoff_does_not_overflow_after_many_failures(tmp_path: Path, monkeypat
     for _ in range(1100):
         one.poll()
     assert start.call_count == 1100
+
+
+SIGNAL_IN_FINALIZER = """
+import signal, sys, time
+from lastgood_server.tools.cli import watch_exec
+
+class Garbage:
+    def __del__(self):
+        signal.raise_signal(signal.Signals[sys.argv[2]])
+
+def poll(watcher):
+    try:
+        Garbage()
+        time.sleep(600)
+    finally:
+        time.sleep(2 * watch_exec.STOP_RETRY_S)  # like a command that is slow to terminate
+        print("cleaned up")
+
+signal.signal(signal.SIGINT, signal.default_int_handler)
+watch_exec.Watcher.poll = poll
+watch_exec.main()
+"""
+
+
+@pytest.mark.parametrize("signal_name", ["SIGTERM", "SIGINT"])
+def test_signal_during_a_finalizer_stops_the_watcher_cleanly(tmp_path: Path, signal_name: str) -> None:
+    options = WatchOptions("room", ["true"], [], None, None, 1, 1, False, False)
+    output = subprocess.check_output(
+        [sys.executable, "-c", SIGNAL_IN_FINALIZER, json.dumps(options._asdict()), signal_name],
+        env={**os.environ, "TMPDIR": str(tmp_path)},
+        timeout=20,
+    )
+    assert output == b"cleaned up\n"
+    assert list(tmp_path.iterdir()) == []
