@@ -1,4 +1,4 @@
-"""Checks that there is enough disk space to apply an entry before it is journalled.
+"""Checks that there is enough disk space to apply an entry, before the entry is written to the journal.
 
 A full disk thus leads to refusals and never to a crash. All estimates are upper bounds. Entries that free disk space
 (deletes, unpins, rollbacks and ticks) are accepted even if only the ballast is left, so that a full cluster can be
@@ -39,9 +39,10 @@ STAGED_BYTES: Final = 256 << 20  # With this much headroom, a commit of staged p
 
 
 def slots_at_most(operations: list[LogOperation], raw_bytes: int) -> float:
-    """Returns a looser bound than `slots_needed`, which is ten times faster and holds for every page size.
+    """Like `slots_needed`, but ten times faster. Returns a single, looser bound that holds for every page size.
 
-    The bound is infinite unless all operations are plain transactions without staged parts.
+    `raw_bytes` is the size of the encoded command. The bound is infinite unless all operations are plain transactions
+    without staged parts.
     """
     slot_count = raw_bytes // PAGE_SIZE_DEFAULT
     for operation in operations:
@@ -152,6 +153,7 @@ class DiskReserve:
         assumed to consist entirely of one-byte writes, which can be checked without decoding it.
         """
         heaps = self.registry.heaps.heaps.values()
+        # This allows for one write per 8 bytes of the command, and two pages per write.
         worst_case_bytes = len(raw) * 2 * max((heap.page_size for heap in heaps), default=PAGE_SIZE_DEFAULT) // 8
         available_bytes = min([free_bytes, *(heap.slots_left * heap.page_size for heap in heaps)])
         headroom_bytes = available_bytes - self.spare_bytes - worst_case_bytes

@@ -25,7 +25,10 @@ class Database:
     """
 
     def __init__(self, connection: sqlite3.Connection, tables: str, version: int) -> None:
-        """Creates the tables if the file is new. Raises sqlite3.Error or UnknownFormat."""
+        """Runs the SQL script `tables` if the file is new. Raises sqlite3.Error.
+
+        Raises UnknownFormat if an existing file has a format other than `version`.
+        """
         self._sql = connection  # the first write implicitly begins a transaction
         execute = self.execute = connection.execute
         execute("PRAGMA busy_timeout=0")  # a locked file is tried again later, so that reads do not queue behind it

@@ -203,7 +203,10 @@ def _interval_of(at_ms: Any, tier: int) -> Any:
 
 
 def coarsen(run: Run, block: Block, position: int) -> list[Run]:
-    """Converts a run to the next coarser tier. A run of individual changes is divided into one run per minute."""
+    """Converts a run to the next coarser tier. A run of individual changes is divided into one run per minute.
+
+    `block` stores the run at `position`. The run itself may be modified.
+    """
     if not run.has_individual_changes or _interval_of(run.first_ms, MINUTE_TIER) == _interval_of(
         run.last_ms, MINUTE_TIER
     ):

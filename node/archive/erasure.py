@@ -37,7 +37,7 @@ def heads_losing_anchor(samples: Samples, before_ms: int, exact_bytes_max: int) 
 
 
 def erase(archive: Archive, before_ms: int, exact_bytes_max: int) -> Iterator[None]:
-    """Deletes all states that were replaced before that time, and the changes that replaced them."""
+    """Deletes all states that were replaced before `before_ms`, and the changes that replaced them."""
     query = "SELECT DISTINCT block FROM run WHERE first_ms < ?"
     # A second pass is needed, because concurrent writes may move runs to another block during the first.
     for _ in range(2):

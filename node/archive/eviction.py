@@ -141,7 +141,7 @@ def _extra_detail_rules(now_ms: int, changes_ms: int) -> list[ThinningRule]:
 
 
 def _oldest_batch(files: Sequence[ThinnableFile], rules: list[ThinningRule]) -> ChosenBatch | None:
-    """Returns the oldest batch of the first rule that matches any rows. Removes the exhausted rules before it."""
+    """Returns the oldest batch of the first rule that matches any rows. Removes earlier rules from `rules`."""
     while rules:
         choices = [ChosenBatch(file, batch) for file in files if (batch := file.oldest_batch(rules[0])) is not None]
         if choices:

@@ -15,7 +15,7 @@ from lastgood_server.node.archive.retention_tiers import MINUTE_MS
 from lastgood_server.node.archive.run import is_same_state
 
 GAP_MS: Final = 2_000  # if two consecutive samples are further apart, some second has no sample
-# The longest gap that does not interrupt the history of every change, of every second and of every minute.
+# For each resolution (every change, second and minute), the longest gap that does not count as an interruption.
 GAP_TOLERANCES_MS: Final = (-1, GAP_MS, MINUTE_MS + GAP_MS)
 # Release 0.6.0 ignores these tables. The table `listed` holds a copy of the checksum in the table `recorded`, so a
 # mismatch shows that 0.6.0 has written to the file.
@@ -53,7 +53,10 @@ class GapSummary(NamedTuple):
 
 
 class Gaps:
-    """Maintains the table `gap` in the changes file. Runs on the archive's thread; others may read the attributes."""
+    """Maintains the table `gap` in the changes file. Runs on the archive's thread; others may read the attributes.
+
+    `recorded_crc` is the checksum of the file's `ArchiveProgress`, or None if the file has none yet.
+    """
 
     def __init__(self, file: Database, recorded_crc: int | None) -> None:
         self._file = file

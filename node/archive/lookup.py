@@ -190,7 +190,7 @@ def _path(store: SampleStore, uid: int, from_lvc: int, to_lvc: int) -> Iterator[
 def _finest_delta(store: SampleStore, uid: int, newer_lvc: int, row_cache: dict[int, Delta]) -> Delta | None:
     """Returns the delta of tier 0 that begins at `newer_lvc`. Fills `row_cache` with all deltas of its row."""
     row = _deltas_in_row(store, uid, "level = 0 AND newer_lvc >= ? ORDER BY newer_lvc", newer_lvc)
-    row_cache.clear()  # the cache hides no longer delta, because those begin only where a row begins
+    row_cache.clear()  # a cache hit never bypasses a merged delta, because those begin only where a row begins
     row_cache.update((delta.newer_lvc, delta) for delta in row)
     return row_cache.get(newer_lvc)
 
@@ -198,7 +198,7 @@ def _finest_delta(store: SampleStore, uid: int, newer_lvc: int, row_cache: dict[
 def finest_deltas_from(store: SampleStore, uid: int, lvc: int) -> Iterator[tuple[int, Delta]]:
     """Yields (tier, delta) for the shortest consecutive deltas back from `lvc`.
 
-    Stops at one that is stored in pieces.
+    Stops before a delta that is so large that it is stored in pieces.
     """
     row_cache: dict[int, Delta] = {}
     while True:

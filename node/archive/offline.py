@@ -26,7 +26,7 @@ REPORTED_FAULTS_MAX: Final = 100  # reported for each file
 def verify_archive(directory: Path) -> tuple[int, list[Corrupt]]:
     """Returns the total size of the archive's files, and any corruption in them.
 
-    Raises OSError if one is unreadable.
+    Raises OSError if a file is unreadable.
     """
     nbytes = 0
     corruptions: list[Corrupt] = []

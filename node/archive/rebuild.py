@@ -70,7 +70,7 @@ class Rebuild:
         yield state if metadata is None else state._replace(epoch=metadata.epoch, size=metadata.size)
 
     def _replace_base(self, store: SampleStore, complete_state: Delta) -> Iterator[OlderState]:
-        """Yields the steps that turn `base` into a completely stored state, zeroing the pages which that lacks."""
+        """Yields the steps that turn `base` into a completely stored state, and zero all other pages."""
         heap = self.base.heap
         stored_pages = []
         for piece in store.pieces(self.base.uid, complete_state):

@@ -76,7 +76,7 @@ class Run(msgspec.Struct, gc=False):
 
     @classmethod
     def of(cls, heads: I64, since_ms: int) -> Run:
-        """Describes the changes with these rows of metadata (`Records.heads`)."""
+        """Creates a run from rows of `Records.heads`. The version before them was current from `since_ms` on."""
         first = heads[0].tolist()
         last = heads[-1].tolist()
         times_and_indexes = first[AT_MS], first[INDEX], last[AT_MS], last[INDEX]

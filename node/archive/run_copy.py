@@ -30,6 +30,7 @@ PARCEL_BYTES: Final = 1 << 20  # a parcel ends with the block that exceeds this
 WITH_STATES: Final = 1  # runs that have the state after every change
 WITH_AUTHORS: Final = 2  # runs that have at least the time and author of every change
 
+# The columns of the table `run`: uid, lvc, first_ms, first_index, level, flags, block, bytes, facts and crc.
 RunRow: TypeAlias = tuple[int, int, int, int, int, int, int, int, bytes, int]
 
 
@@ -223,7 +224,10 @@ def _require_same_state(runs: Runs, block: Block, run: Run, lvc: int) -> None:
 
 
 def _slice_to_hole(runs: Runs, block: Block, run: Run, hole: Gap, marker: Run | None) -> Draft:
-    """Returns the part of a received run that fills a hole. Raises HistoryRejected."""
+    """Returns the part of a received run that fills a hole. Raises HistoryRejected.
+
+    `marker` is this node's run without changes that holds the last state before the hole, if there is one.
+    """
     try:
         draft = slice_draft(Draft.read(run, block, block.run_positions[run.uid, run.lvc]), hole.low, hole.high)
     except BrokenDelta as error:
@@ -247,7 +251,7 @@ def _slice_to_hole(runs: Runs, block: Block, run: Run, hole: Gap, marker: Run | 
 
 
 def _backdate(runs: Runs, uid: int, lvc: int, made_ms: int) -> None:
-    """Notes when the version after a gap was made. Until now, only the end of the gap was known."""
+    """Records that version `lvc`, which follows a gap, was created at `made_ms`, if that is earlier than assumed."""
     if (next_run := runs.run(uid, "lvc = ?", lvc)) is not None:
         if made_ms < next_run.since_ms:
             next_run.since_ms = made_ms

@@ -38,7 +38,10 @@ class SampleOffer(NamedTuple):
 
 
 def offer_for(samples: Samples, gap: Gap, since_ms: int, *, with_rows: bool) -> SampleOffer | None:
-    """Returns the newest samples between the two versions of a gap that lasted until `since_ms` or longer."""
+    """Describes the newest samples within a gap, ignoring any that were replaced before `since_ms`.
+
+    The offer includes their deltas only if `with_rows` is set. Returns None if there are no such samples.
+    """
     if samples.newest(gap.uid) is None:
         return None
     newest_sample, _ = lookup.samples_around_version(samples, gap.uid, gap.high)
@@ -118,7 +121,10 @@ def split_chain_at_hole(samples: Samples, hole: Gap, newer: StateRef) -> bool:
 
 
 def add_bridge(samples: Samples, newer: StateRef, older: StateRef, offer: SampleOffer) -> bool:
-    """Extends the chain that begins with `newer` by the peer's state `older`. Returns False if it does not fit."""
+    """Extends the chain that begins with `newer` by the peer's state `older`. Returns whether it did.
+
+    This fails if the delta exceeds the disk budget or a page is corrupt.
+    """
     samples.clear(newer.uid, older.lvc, newer.lvc)
     try:
         delta, is_large = samples.compute_delta(newer, older, offer.newest_sample.until_ms)
@@ -129,7 +135,10 @@ def add_bridge(samples: Samples, newer: StateRef, older: StateRef, offer: Sample
 
 
 def add_rows(samples: Samples, hole: Gap, offer: SampleOffer) -> bool:
-    """Extends the chain that begins at the end of a hole by the peer's deltas. Raises HistoryRejected."""
+    """Extends the chain that begins at the end of a hole by the peer's deltas. Raises HistoryRejected.
+
+    Always returns True, so that the caller can handle the result like that of `add_bridge`.
+    """
     try:
         rows = [samples.decode_row(*row) for row in offer.rows]
     except zstandard.ZstdError as error:

@@ -104,7 +104,7 @@ class Archive:
         self._uncommitted_bytes = 0  # thinned since the last commit
 
     def lose(self, loss: Loss) -> None:
-        """Counts a loss."""
+        """Records that history was lost before it expired."""
         self.last_loss = loss
         self.losses += 1
 
@@ -212,7 +212,7 @@ class Archive:
             self.abandon_gap(gap, GapKind.SAMPLES)
 
     def note_gaps(self, gaps: list[Gap], until_ms: int) -> None:
-        """Lists changes that were missed after the last period and before that time."""
+        """Lists changes that were missed between the last archived period and `until_ms`."""
         if gaps and (runs := self.changes.opened) is not None:
             self.list_gaps([gap._replace(since_ms=runs.recorded.until_ms, until_ms=until_ms) for gap in gaps])
 
@@ -382,7 +382,7 @@ class Archive:
         return self.samples.do(flush_and_run, default)
 
     def states_around(self, uid: int, lvc: int) -> list[VersionInterval | None]:
-        """Returns the nearest states before and after a version: two from the samples, then two from the changes."""
+        """Returns the nearest states to a version: [earlier sample, later sample, earlier and later state of a run]."""
         sampled = self.run_on_samples(
             uid, lambda samples: lookup.samples_around_version(samples, uid, lvc), NO_NEIGHBOURS
         )
@@ -520,7 +520,7 @@ def _cover_with_samples(samples: Samples, uid: int, coverage: Coverage) -> Cover
 
 
 def _try_truncate_wal(database: Database) -> None:
-    """Returns the space of the write-ahead log to the disk. Without space for a checkpoint, the log simply stays."""
+    """Frees the disk space of SQLite's write-ahead log, unless the disk is too full to copy the log into the file."""
     database.commit()
     with suppress(sqlite3.OperationalError):
         database.truncate_wal()
@@ -531,7 +531,10 @@ def _add_gaps(runs: Runs, gaps: list[Gap], kinds: list[GapKind]) -> None:
 
 
 def _list_all_samples(runs: Runs) -> bool:
-    """Lists the samples of all spaces as missing, because their file has been replaced."""
+    """Lists the samples of all spaces as missing, because their file has been replaced.
+
+    Returns True, so that the caller can distinguish success from the default value of a failed task.
+    """
     uid = 0
     while uids := runs.uids(uid, 1_024):
         gaps = [Gap(uid, 0, newest.lvc, 0, newest.made_ms) for uid, newest in runs.newest_of(uids).items()]

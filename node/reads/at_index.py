@@ -25,9 +25,9 @@ def pin_at_index(
 ) -> Iterator[list[StateAtIndex | None] | None]:
     """Pins the states after the entry `index`, in the order of `uids`, until they amount to BATCH_BYTES.
 
-    `source` is either the label of the snapshots that the entry took, or its wall time, which selects the undo log.
-    Yields None where other work may run, and finally a list that has None for each space that is not found at that
-    entry.
+    To read the snapshots that the entry took, pass their label as `source`. To rebuild the states from the undo log,
+    pass the entry's wall time. Yields None where other work may run, and finally a list that has None for each space
+    that is not found at that entry.
     """
     states: list[StateAtIndex | None] = []
     batch_bytes = 0
@@ -88,6 +88,7 @@ def _pin_from_undo_log(
 
 
 def _with_metadata(space: SpaceMetadata, pinned: PinnedVersion | None) -> StateAtIndex:
+    """Combines a state with the current epoch of its space, and the names of the pins on the space's snapshots."""
     pins = (
         snapshot.pins if isinstance(snapshot, SnapshotState) else snapshot.facts.pins
         for snapshot in space.snapshots.values()

@@ -68,7 +68,7 @@ def bulk_rows_needed(registry: Registry, operation: ops.LogOperation) -> int:
             update = registry.updates.open.get(operation.update)
             return 2 if operation.spaces and update is not None and update.prefix is not UNSET else 0
         case ops.GrowUpdateOp():
-            return 4
+            return 4  # one snapshot for the named spaces and one for the new share, each counted twice
         case ops.ConfirmUpdateOp() | ops.AbortUpdateOp():
             return len(registry.bulk.snapshot_seqs_for_update(operation.update))
         case ops.RollbackSpacesOp():  # each target, its undo snapshot and its `BulkEnd`, plus one fence

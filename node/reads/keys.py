@@ -29,16 +29,19 @@ class KeyReader(Reader):
     """Reads keys. All indexes belong to the keys' own sequence, which can run ahead of the log index."""
 
     def get(self, key: str) -> KvRow | None:
+        """Returns the row of a key, or None if the key does not exist."""
         return self.registry.kv.get(key)
 
     def below(self, prefix: str, start: str = "") -> Iterator[tuple[str, KvRow]]:
-        """Yields the keys under a prefix with their rows, beginning at `start`."""
+        """Yields (key, row) for the keys with a prefix, from the key `start` on. Deleted keys have the value None."""
         return self.registry.kv.below(prefix, start)
 
     def index_of(self, key: str) -> int:
+        """Returns an index that increases whenever the key changes."""
         return self.registry.kv.index_of(key)
 
     def index_below(self, prefix: str) -> int:
+        """Returns an index that increases whenever any key with the prefix changes."""
         return self.registry.kv.index_below(prefix)
 
     @property
@@ -51,7 +54,7 @@ class KeyReader(Reader):
         return max(self.registry.kv.key_count / KEYS_MAX, self.registry.kv.bytes / BYTES_MAX)
 
     def is_before_recovery(self, index: int) -> bool:
-        """Returns whether the cluster has been recovered since that index."""
+        """Returns whether the cluster has been recovered (`lastgood recover`) since that index."""
         return recovery_count(index) < recovery_count(self.newest_index)
 
     def author_of(self, index: int) -> tuple[str | None, str | None, str | None]:
@@ -59,13 +62,14 @@ class KeyReader(Reader):
         return self.registry.authors.response_fields(self.registry.kv.authors.rows.get(index, 0))
 
     def has_fleet_map(self) -> bool:
+        """Returns whether this cluster belongs to a fleet, as shown by a valid cluster map in the key `fleet/map`."""
         return has_fleet_map(self.registry.kv)
 
     def open_release(self, prefix: str) -> UpdateInfo | None:
         """Returns the open release whose keys overlap `prefix`.
 
-        Only updates with a holder count, because the holder continues automatically and would not notice other changes
-        to these keys.
+        An update is considered only if it has a *holder*, a process that keeps it open. That process advances the
+        release automatically, and would not notice if another client changed these keys.
         """
         for update in self.registry.updates.open.values():
             if isinstance(update.keys, CoveredKeys) and update.holder is not UNSET:
@@ -84,7 +88,10 @@ class KeyReader(Reader):
         return find_key_index_at_time(self.registry, prefix, at_ms)
 
     def old_row_slices(self, prefix: str, index: int, *, undo: bool) -> Iterator[OldRows | Refusal | None]:
-        """Finds the rows that changed keys had at `index`. With `undo`, finds those that change `index` replaced."""
+        """Finds the rows that a rollback of the prefix to `index` would restore.
+
+        With `undo`, only the single change with that index is reversed, so the result is the rows that it replaced.
+        """
         if undo:
             return find_rows_before_change(self.registry, prefix, index)
         return find_rows_at_index(self.registry, prefix, index)

@@ -102,7 +102,7 @@ class PinnedVersion(msgspec.Struct, frozen=True):
         ]
 
     def step_to(self, older: PinnedVersion, made_ms: int) -> ReverseDelta:
-        """Returns the reverse delta from this version to an older one. Raises CorruptSlot."""
+        """Returns the reverse delta from this version, created at `made_ms`, to an older one. Raises CorruptSlot."""
         return ReverseDelta(
             self.lvc, made_ms, None, older.lvc, older.size, changed_pages(self.heap, self.leaves, older.leaves)
         )
@@ -112,6 +112,7 @@ class PinnedVersion(msgspec.Struct, frozen=True):
         return StateRef(self.uid, name, self.lvc, self.epoch, self.size, 0, self.heap, self.leaves)
 
     def _corrupt_page_error(self, start: int, stop: int, error: CorruptSlot) -> RottenPage:
+        """Returns an error that names the corrupt page within bytes [start, stop), or page -1 if none has the slot."""
         page_size = self.heap.page_size
         for page in range(start // page_size, -(-stop // page_size)):
             leaf = self.leaves.get(page >> 8)

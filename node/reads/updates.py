@@ -44,6 +44,7 @@ class UpdateReader(Reader):
         return chain(self.open.values(), self.registry.updates.ended.values())
 
     def is_forgotten(self, update_id: int) -> bool:
+        """Returns whether the ID has been assigned, but its update is no longer retained."""
         return update_id <= self.newest_id and self.find(update_id) is None
 
     def list_newest(
@@ -114,10 +115,11 @@ class UpdateReader(Reader):
         return None if space is None else self.open.get(self.registry.update_over(space))
 
     def guard_of_former_owner(self, name: str) -> UpdateInfo | None:
-        """Returns the update with a holder that already covered the space when its current owner took over.
+        """Returns the open update that already covered the space when its current owner took over, if any.
 
-        An update over a prefix is ignored if its program is not that of the former owner, because such an update guards
-        the change of ownership itself.
+        The update must have a *holder*, a process that keeps it open, and must cover no keys. An update of a prefix is
+        ignored if it was opened by a different program than the former owner's, because such an update guards the
+        change of ownership itself.
         """
         registry = self.registry
         space = registry.by_name.get(name)
@@ -138,7 +140,7 @@ class UpdateReader(Reader):
         return None if began_after_takeover else update
 
     def uncovered_slices(self, uids: Iterable[int]) -> Iterator[Refusal | bool | None]:
-        """Checks that no open update covers these spaces."""
+        """Checks that no open update covers these spaces. The result is True or a refusal."""
         registry = self.registry
         if not self.open:
             yield True

@@ -183,8 +183,8 @@ class BulkRollbacks:
     ) -> int:
         """Ends bulk snapshots for all of their spaces, for those under `prefix`, or for `only_uids`.
 
-        If `back` is true, changed spaces are rolled back and the new epoch is returned. Otherwise, the snapshots are
-        only released and the result is 0.
+        `update` is the ID of the update that ends with them, or 0. If `back` is true, changed spaces are rolled back
+        and the new epoch is returned. Otherwise, the snapshots are only released and the result is 0.
         """
         registry = self.registry
         epoch = 0
@@ -269,6 +269,7 @@ class BulkRollbacks:
     ) -> None:
         """Takes the bulk snapshots with which the rollback can be undone, one for each target."""
         registry = self.registry
+        # A `BulkWayBack` also lists the affected spaces, so that the undo leaves all others unchanged.
         make_snapshot: Callable[..., BulkSnapshot] = BulkSnapshot
         affected_count = len(plan.reverted_uids) + len(plan.created_uids) + len(plan.restored_uids)
         if registry.level >= EXACT_BULK_UNDO and affected_count <= UNDO_LIST_SPACES_MAX:
@@ -324,7 +325,10 @@ class BulkRollbacks:
     def _combine_snapshots(
         self, prefix: str | None, own_snapshots: list[tuple[SpaceState, int]]
     ) -> Generator[None, None, BulkSnapshot]:
-        """Combines snapshots that were taken individually into one bulk snapshot."""
+        """Combines snapshots that were taken individually into one bulk snapshot.
+
+        `own_snapshots` pairs each space with the ID of its snapshot.
+        """
         snapshots = []
         for count, (space, snapshot_id) in enumerate(own_snapshots, 1):
             self.catalogue.find(space.name)  # applies the pending bulk operations

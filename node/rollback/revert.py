@@ -145,7 +145,10 @@ class Reverter:
         epoch: int,
         part: int,
     ) -> RollbackDone:
-        """Installs content that the leader computed from the current state (node/rollback/new_content.py)."""
+        """Installs content that the leader computed from the current state (node/rollback/new_content.py).
+
+        `epoch` is the new epoch. `part` identifies the path that is rolled back, or is WHOLE (see `rollback_part_id`).
+        """
         if part != WHOLE:
             record_rollback(space, replacement.lvc, part)
         previous = self._preserve_current(space, None if replacement.undone is None else replacement.lvc, entry)
@@ -285,7 +288,7 @@ class Reverter:
             space.window,
             key=undo_key,
             record=record,
-            counted=pages_reverted * space.page_size + len(record),
+            counted=pages_reverted * space.page_size + len(record),  # the size charged to the undo log's limits
             seq=space.log_seq,
             pages=0,
             bytes_max=space.policy.undo_bytes,

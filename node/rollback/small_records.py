@@ -30,7 +30,7 @@ from lastgood_server.wal.checks import invariant
 Rows = npt.NDArray[Any]
 
 PAGES_PER_SLICE: Final = 8  # pages that are undone between two yields
-# NumPy equivalents of the layouts HEAD (only the fields that undoing needs) and PAGE_AND_RANGE.
+# NumPy equivalents of the layouts RECORD_HEADER (only the fields that undoing needs) and PAGE_AND_RANGE.
 HEADER_DTYPE: Final = np.dtype({
     "names": ["kind", "flags", "id_bytes", "ranges", "version", "pages", "uid", "lvc", "seq"],
     "formats": ["u1", "u1", ">u2", ">u2", ">u2", ">u4", ">u8", ">u8", ">u8"],
@@ -120,6 +120,7 @@ def undo_small_records(
         slot = leaf.slot_of[index]
         newest = records_by_page[first]
         _check_written_bytes(heap, slot, row_of[newest], uid, lvc_of[newest])
+        # A shared slot (reference count above 1) would have to be copied, so a snapshot's page is preferred to it.
         if not was_present:
             table.clear(leaf, index)
         elif heap.ref_of[slot] != 1 and (
@@ -139,7 +140,10 @@ def undo_small_records(
 
 
 def _check_written_bytes(heap: Heap, slot: int, row: tuple[int, ...], uid: int, lvc: int) -> None:
-    """Checks that the bytes in `slot` are those that the record wrote."""
+    """Checks that the bytes in `slot` are those that a record wrote.
+
+    `row` has the fields of PAGE_AND_RANGE_DTYPE. `uid` and `lvc` identify the record in an error.
+    """
     if not heap.flag_of[slot] & VERIFIED:
         heap.verify(slot)
     page, _, _, _, offset, length, _, _, after_crc = row

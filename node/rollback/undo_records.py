@@ -152,7 +152,8 @@ def _check_link(header: UndoHeader, uid: int, lvc: int, seq_stop: int | None) ->
 def _check_chain(headers: Rows, uid: int, newest_lvc: int, seq_stop: int | None) -> int:
     """Checks that the records belong to the space, descend from `newest_lvc`, and leave no gap in `log_seq`.
 
-    Returns the first `log_seq` of the oldest record.
+    `seq_stop` is the first `log_seq` of the next newer record, or None if there is none. Returns the first `log_seq` of
+    the oldest record, which is the `seq_stop` of the next call.
     """
     lvcs = newest_lvc - np.arange(len(headers))
     is_expected = (headers["lvc"] == lvcs) & (headers["uid"] == uid) & (headers["version"] == RECORD_VERSION)

@@ -46,6 +46,9 @@ def remember_label(space: SpaceState, info: SnapshotInfo, at_ms: int) -> None:
 
 
 def unknown_snapshot(space: SpaceState, ref: str) -> Refusal:
+    """Returns the refusal for a missing snapshot ID or `@label`, with the time of the label's removal if it
+    is known.
+    """
     detail = f"space {space.name!r} has no snapshot {ref!r}"
     for removal in space.removed:
         if ref == f"@{removal.label}":
@@ -98,8 +101,8 @@ def find_update_snapshot(registry: Registry, space: SpaceState, update: str) -> 
 def add_label_limits(registry: Registry) -> Iterator[None]:
     """Gives each space a separate limit for labelled snapshots, when the cluster reaches level UPDATE_HOLDERS.
 
-    The limit is at least their current number, so that an upgrade removes nothing. Yields periodically, so that other
-    tasks can run.
+    The limit is at least the current number of such snapshots, so that an upgrade removes nothing. Yields periodically,
+    so that other tasks can run.
     """
 
     for number, space in enumerate(registry.by_uid.values()):

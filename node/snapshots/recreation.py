@@ -21,6 +21,7 @@ def begin_recreation(space: SpaceState) -> None:
     Only the first call during an update has an effect.
     """
     if space.before is None:
+        # The stored form of a policy can carry other attributes of the space, which are left empty here.
         policy = encode_policy(kept_policy(space.policy, (), 0, (), None, ()))
         space.before = PreviousSettings(policy, space.max_pages, space.forked_from, space.snapshot_seq)
         space.protect_previous_snapshots()

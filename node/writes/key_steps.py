@@ -29,7 +29,7 @@ EMPTY_ROW: Final = KvRow(None, 0, 0, 0)  # The result of `get-or-empty` for a ke
 
 
 def check_key(key: str) -> str | None:
-    """Returns an error message if the key is invalid."""
+    """Returns an error message if the key is empty, begins with a slash or is too long, and otherwise None."""
     size = len(key.encode())
     if not size:
         return "a key is missing"
@@ -51,7 +51,10 @@ def check_steps(steps: list[KvStep]) -> Refusal | None:
 
 
 def run_steps(key_table: KvBook, steps: list[KvStep], log_index: int, at_ms: int) -> Iterator[Result | None]:
-    """Runs the steps atomically. Yields None between slices, and finally the result."""
+    """Runs the steps atomically. Yields None between slices, and finally the result.
+
+    `log_index` and `at_ms` are the index and wall time of the log entry.
+    """
     refusal = check_steps(steps)
     if refusal is not None:
         yield refusal
@@ -87,6 +90,7 @@ def _check_outcome(key_table: KvBook, result_rows: list[KvFound], failures: list
 
 
 def check_capacity(key_table: KvBook) -> Refusal | None:
+    """Returns a refusal if the table, including its uncommitted changes, exceeds KEYS_MAX or BYTES_MAX."""
     if key_table.key_count > KEYS_MAX or key_table.bytes > BYTES_MAX:
         detail = (
             f"{key_table.key_count} keys with {key_table.bytes} bytes, at most {KEYS_MAX} with {BYTES_MAX}: delete some"
@@ -100,7 +104,10 @@ def _get_tree(key_table: KvBook, step: KvStep) -> list[KvFound]:
 
 
 def _run_step(key_table: KvBook, step: KvStep, index: int) -> list[KvFound] | str:
-    """Runs a step on one key. Returns its result rows, which include the value only for reads, or an error message."""
+    """Runs a step on one key. Returns its result rows, which include the value only for reads, or an error message.
+
+    A modified key gets the new `index`, whereas `step.index` is the index that a conditional verb expects.
+    """
     verb = step.verb
     key = step.key
     row = key_table.get(step.key)

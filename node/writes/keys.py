@@ -72,11 +72,13 @@ class KeyChanges:
     def _fence_rerouted_spaces(self, since_seq: int) -> None:
         """Gives new epochs to the spaces of changed routes, as `lastgood route rollback` does.
 
-        A service version that no longer serves a space must not be able to write to it.
+        `since_seq` is the position in the key log before the changes. A service version that no longer serves a space
+        must not be able to write to it.
         """
         registry = self.registry
         for prefix in rerouted_space_prefixes(registry.kv, since_seq):
             registry.counter += 1
+            # This bulk operation ends no snapshot and rolls nothing back. It only assigns the epoch.
             fence = BulkEnd(
                 to=(), back=False, prefix=prefix, fence=registry.counter, **self.catalogue.next_bulk_fields()
             )
