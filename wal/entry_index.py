@@ -1,8 +1,7 @@
 """The journal's in-memory index, which needs only a few bytes per entry.
 
-`Segment` locates entries in their files, `RunLengthMap` stores their terms and LSNs (see journal.py), and
-`RecentEntries` caches the newest ones. An entry is not evicted before it is durable, because its file may not contain
-it yet.
+`Segment` locates entries in their files, and `RecentEntries` caches the newest ones. `RunLengthMap` stores their terms,
+and the difference between each entry's log sequence number (LSN, see journal.py) and its index.
 """
 
 from __future__ import annotations
@@ -116,7 +115,10 @@ class RecentEntries:
             self._remove(truncated_index)
 
     def evict(self, stop: int) -> None:
-        """Evicts entries below the index `stop` until the cache fits in `bytes_max`. The last entry always stays."""
+        """Evicts entries below the index `stop` until the cache fits in `bytes_max`. The last entry always stays.
+
+        All entries below `stop` must be in their files, because evicted entries are read from there.
+        """
         while self.nbytes > self.bytes_max and self.first < stop and len(self.entries) > 1:
             self._remove(self.first)
             self.first += 1

@@ -91,7 +91,7 @@ class SegmentHeader(NamedTuple):
     segment_id: int
     salt: int
     first_seq: int
-    oldest_segment: int
+    oldest_segment: int  # the id of the oldest segment that the journal still needs
     term: int
     base: int  # a checkpoint covers the entries below this index
     last_index: int

@@ -32,7 +32,7 @@ class SyncBatch(msgspec.Struct):
 
     number: int
     lsn: int
-    seq: int
+    seq: int  # the sequence number of the last frame
     nbytes: int
     writes: list[SegmentWrite]
     dropped: list[Segment]

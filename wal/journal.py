@@ -79,7 +79,7 @@ class JournalConfig:
 
 
 class RaftJournal:
-    """Stores a node's Raft log, from `first_index` to `last_index`. It is empty if `last_index` is the lower one."""
+    """Stores a node's Raft log, from `first_index` to `last_index`. It is empty if `last_index < first_index`."""
 
     def __init__(self, directory: SegmentDirectory, config: JournalConfig) -> None:
         """Creates an empty journal. Use `open` instead."""
@@ -88,14 +88,14 @@ class RaftJournal:
         self.first_index = 1
         self.last_index = 0
         self.last_term = 0
-        self.base = (
-            0  # a durable checkpoint covers this entry, so it must not be truncated; earlier ones may be dropped
-        )
+        # The log index of an entry that a durable checkpoint covers. That entry must not be truncated, whereas
+        # earlier ones may be dropped.
+        self.base = 0
         self.term = 0
         self.vote: str | None = None
         self.committed = 0  # the commit index
         self._committed_recorded = 0  # the commit index last appended as a record, which may not be durable yet
-        self.lsn = 0
+        self.lsn = 0  # the log sequence number of the newest record
         self.durable_lsn = 0
         self.recovered = RecoveryReport(0, 0, 0, None)
         self.segments: list[Segment] = []

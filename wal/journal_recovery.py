@@ -2,6 +2,9 @@
 
 Only the last segment may end in an incomplete write (a *torn tail*), which is erased. An invalid record anywhere else
 in the log is corruption. Every record that recovery accepts is durable by the time it returns.
+
+frame.py defines the records (`RecordKind`). Its layouts `INDEX` and `INDEX_TERM` serve for any one or two 64-bit
+integers. A journal's `base` is the log index below which a checkpoint covers all entries.
 """
 
 from __future__ import annotations
@@ -139,7 +142,7 @@ class _RecordReplayer:
             case RecordKind.COMPACT:
                 journal.base, oldest_segment_id = INDEX_TERM.unpack(payload)
                 self.oldest_segment = max(self.oldest_segment, oldest_segment_id)
-            case RecordKind.MARK if payload:
+            case RecordKind.MARK if payload:  # records the commit index
                 (journal.committed,) = INDEX.unpack(payload)
                 if journal.committed > journal.last_index:
                     expected = f"up to {journal.last_index}"

@@ -341,9 +341,8 @@ class SegmentVerifier:
         start = self.next_offset
         raw = self.file.pread(min(VERIFY_STEP_BYTES, self.end - start), start)
         first_header = unpack_frame_header(raw, 0, self.salt)
-        if first_header is not None and FRAME_HEADER_BYTES + first_header.payload_bytes > len(
-            raw
-        ):  # larger than one step
+        # The first frame may be larger than one step.
+        if first_header is not None and FRAME_HEADER_BYTES + first_header.payload_bytes > len(raw):
             raw = self.file.pread(min(FRAME_HEADER_BYTES + first_header.payload_bytes, self.end - start), start)
         offset = 0
         while offset < len(raw):

@@ -92,7 +92,7 @@ class UndoSyncJob:
 
 @dataclass(frozen=True, eq=False)
 class UndoHold:
-    """Prevents the segments that an older state refers to from being dropped while this object exists."""
+    """While this object exists, its segments are not dropped, so an older state can still read their records."""
 
     segment_ids: frozenset[int]
 
@@ -113,7 +113,7 @@ class Extent(NamedTuple):
     stop: int
 
     def read(self, bytes_max: int) -> tuple[list[tuple[int, memoryview]], Extent | None]:
-        """Reads about `bytes_max`, on any thread. Returns (type, payload) per record, and the remaining extent or None.
+        """Reads about `bytes_max`, on any thread. Returns (kind, payload) per record, and the remaining extent or None.
 
         Reading stops before the first invalid frame, and reading the remaining extent then raises Corrupt. This is
         expected in a segment from before the last restart, because its end is not known.
@@ -155,7 +155,10 @@ class UndoLog:
 
     @classmethod
     def open(cls, disk: Disk, directory: str, config: UndoConfig, owner: bytes = NO_OWNER) -> UndoLog:
-        """Opens or creates the log. Only headers are read, so the caller must set the end with `truncate_to`."""
+        """Opens or creates the log. Only headers are read, so the caller must set the end with `truncate_to`.
+
+        `owner` is the data directory's incarnation (random ID). Segments of another incarnation count as corrupt.
+        """
         log = cls(SegmentDirectory(disk, directory, Purpose.UNDO, config.segment_bytes, owner), config)
         for segment_id in log._directory.ids():
             file = disk.open(log._directory.path(segment_id))

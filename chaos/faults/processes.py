@@ -93,7 +93,7 @@ async def limit_cpu(drill: FaultDrill, victims: list[str]) -> Undo:
 
     async def undo() -> None:
         for victim in victims:
-            await asyncio.to_thread(drill.machines.free_cpu, victim)
+            await asyncio.to_thread(drill.machines.free_cpu, victim)  # removes the limit
         drill.timeline.end("cpu-quota", victims)
 
     return undo
@@ -109,7 +109,7 @@ async def skew_clocks(drill: FaultDrill, victims: list[str]) -> Undo:
 
     async def undo() -> None:
         for node_id in drill.ids:
-            drill.machines.shim(node_id).wall_clock()
+            drill.machines.shim(node_id).wall_clock()  # resets the offset and the rate
         drill.timeline.end("clock")
 
     return undo

@@ -32,11 +32,11 @@ ROW_TYPES: Final = (
     SpaceRow,
     SnapshotRow,
     WindowRow,
-    KeyImage,
+    KeyImage,  # the stored result for an idempotency key
     SessionImage,
     StageImage,
     UpdateInfo,
-    Pieces,
+    Pieces,  # the location of a blob in the undo log
     KvRow,
     KvChange,
 )
@@ -64,7 +64,7 @@ def checkpoint_row(raw: bytes) -> None:
 
 
 def checkpoint_leaf(raw: bytes) -> None:
-    unpack_table(raw[: len(raw) // 12 * 12])  # A table consists of 12-byte entries.
+    unpack_table(raw[: len(raw) // 12 * 12])  # A page table consists of 12-byte entries.
     try:
         leaf = unpack_leaf(memoryview(raw), FILE_PATH)
     except Corrupt as error:

@@ -1,8 +1,8 @@
-"""Gives a run private Linux namespaces, whose networks and mounts disappear with its processes, even after a crash.
+"""Isolates a fault run in Linux namespaces, whose networks and mounts vanish with its processes, even after a crash.
 
 Root gets a network namespace and a mount namespace. Other users also need a user namespace, if the kernel permits one.
-It has no loop devices and usually no TAP devices, so links can be cut, but disk faults and traffic shaping may be
-unavailable.
+A user namespace has no loop devices and usually no TAP devices, so disk faults and traffic shaping may be unavailable.
+Network links can still be cut.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ def set_up_namespaces() -> None:
 
 
 def sh(*command: str, stdin: str | None = None) -> str:
-    """Runs a command and returns its output. Raises NamespaceError if it fails or times out."""
+    """Runs a command without a shell, and returns its output. Raises NamespaceError if it fails or times out."""
     try:
         process = subprocess.run(command, input=stdin, capture_output=True, text=True, check=False, timeout=TIMEOUT_S)
     except (OSError, subprocess.TimeoutExpired) as error:

@@ -1,9 +1,9 @@
 """Enforces the rule for all readers of history: a missing range is never treated as "no changes".
 
-A *hole* is a range of versions that a node lacks. Ranges are written (low, high), and contain the changes after `low`
-up to and including `high`. Holes are read from other members. If no reachable member has the range, the reader gets
-`MissingHistory`. History that was *thinned* to a coarser resolution is not missing, but a member that retains more
-detail is preferred.
+A *hole*, or gap, is a range of versions that a node lacks. Ranges are written (low, high), and contain the changes
+after `low` up to and including `high`. Holes are read from other members. If no reachable member has the range, the
+reader gets `MissingHistory`. History that was *thinned* to a coarser resolution is not missing, but a member that
+retains more detail is preferred.
 
 A *step* is a delta that turns one version into an older one.
 """
@@ -32,7 +32,7 @@ class MissingRange(NamedTuple):
 
     low: int
     high: int
-    is_final: bool  # no unreachable member has them either
+    is_final: bool  # the changes are permanently missing, so waiting for unreachable members would not help
     is_beginning: bool  # in addition, nothing older exists, so the history of the space begins at `high`
     has_expired: bool  # it begins there because of the retention limits, not because of a loss
     cause: str = ""  # why a reachable member could not supply them
@@ -57,7 +57,7 @@ class MissingHistory(ProblemError):
 
 
 def is_single_change(step: ReverseDelta) -> bool:
-    """Returns whether a step spans at most one change."""
+    """Returns whether a step spans at most one change. `lastgood recover` raises the LVC without any change."""
     return step.lvc + 1 == step.newer_lvc or is_same_state(step.lvc, step.newer_lvc)
 
 
@@ -93,7 +93,7 @@ class ClusterHistory:
         return coverage._replace(copy_age_s=self._peers.copy_age_s(uid))
 
     def read_start_time(self) -> float:
-        """Returns the time at which a read begins, for `find_missing_range` and `require_complete_range`."""
+        """Returns the current time, to be passed as `began_s` to `find_missing_range` and `require_complete_range`."""
         return self._peers.now()
 
     def has_copied_since(self, uid: int, began_s: float) -> bool:
@@ -117,7 +117,7 @@ class ClusterHistory:
             holes = [(low, high)]
             is_final = False
 
-        peer_expects_more = False
+        peer_may_fill_hole = False
         peers = [] if is_local else self._peers.members
         for peer in peers:
             if holes and (coverage := await self._peers.query(peer, GetCoverage(uid, low, high))) is not None:
@@ -129,8 +129,8 @@ class ClusterHistory:
                     continue
                 holes = common_holes
                 oldest_lvc = min(oldest_lvc, coverage.oldest_lvc)
-                peer_expects_more |= not coverage.is_final
-        if peer_expects_more and not has_archive and self._peers.failed_since(began_s):
+                peer_may_fill_hole |= not coverage.is_final
+        if peer_may_fill_hole and not has_archive and self._peers.failed_since(began_s):
             is_final = False  # a node without an archive relies on the others to know whether a gap can be filled
         if not holes:
             return None
@@ -149,7 +149,8 @@ class ClusterHistory:
         """Truncates this node's steps, which are ordered newest first, so that none of them crosses a hole."""
         if not steps or is_single_change(steps[0]):
             steps = [*takewhile(is_single_change, steps)]
-            # The samples around a single missed change are consecutive versions too, but they lack its author.
+            # If this node missed exactly one change, the step between the surrounding samples looks like that
+            # change. Such a step has no author, so the check for holes is skipped only if all steps have one.
             if all(step.author for step in steps):
                 return steps
         holes = (await self.own_coverage(uid, steps[-1].lvc, steps[0].newer_lvc)).holes
@@ -167,7 +168,7 @@ class ClusterHistory:
                 break
             if not steps:
                 above_lvc = -1  # any step is an improvement
-            elif pinned.size <= MEDIUM_BYTES:
+            elif pinned.size <= MEDIUM_BYTES:  # small enough for the archive to store each change
                 above_lvc = steps[0].lvc
             else:
                 # Each node samples different versions of a large state, so only a single change is an improvement.

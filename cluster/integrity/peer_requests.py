@@ -1,4 +1,7 @@
-"""The requests that a repair sends to a peer's bulk port. They block, so they must run on a worker thread."""
+"""Requests to a peer's bulk port, with which a node repairs its corrupt data.
+
+They block, so they must run on a worker thread.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +43,7 @@ def fetch_pages(
 
 
 def has_state(context: TransferContext, peer: PeerAddress, index_min: int) -> bool:
-    """Returns whether `peer` can serve a state that includes the entry `index_min`.
+    """Returns whether `peer` can serve a copy of the replicated state that includes the entry `index_min`.
 
     Raises OSError or InvalidTransferData.
     """
@@ -58,7 +61,7 @@ def _send_request(
         peer.port,
         peer=peer.id,
         connect_ms=TIMEOUT_MS,
-        silence_ms=TIMEOUT_MS,
+        silence_ms=TIMEOUT_MS,  # the idle timeout
         tls=context.tls,
         sockets=context.sockets,
     )

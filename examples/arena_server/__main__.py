@@ -109,7 +109,7 @@ def format_table(measurements: list[UpdateMeasurement]) -> str:
     """Formats one row per update. The column "play lost" is the game time that its rollback discarded."""
     lines = [f"{'update':8}{'outcome':10}{'why':12}{'play lost':>10}{'longest wait of a player: median':>34}{'p99':>8}"]
     for version, report, waits_ms in measurements:
-        outcome = "kept" if report["live"] else "undone"
+        outcome = "kept" if report["live"] else "undone"  # "live" means that the update succeeded
         lost_play_s = 0.0 if report["live"] else report["ticks"] * 0.05  # the rolled-back ticks, of 50 ms each
         p50, p99 = np.percentile(waits_ms, (50, 99))
         reason = report.get("reason") or "–"

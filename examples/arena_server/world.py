@@ -17,7 +17,7 @@ Array = npt.NDArray[Any]
 Directions = dict[int, tuple[int, int]]
 """New directions by player key. Each is -1, 0 or 1 along the x and y axes."""
 
-SLOTS: Final = 2048
+SLOTS: Final = 2048  # the number of rows for players; a slot is the index of a row
 WORLD_WIDTH: Final = 2000
 CELL_WIDTH: Final = 40
 """Players in the same cell can rob each other."""

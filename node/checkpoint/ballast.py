@@ -1,6 +1,6 @@
 """The *ballast*: a file that holds an emergency reserve of disk space.
 
-On a full disk, it lets a node apply the entries that it has already accepted, and commit the checkpoint that frees more
+On a full disk, the reserve lets a node apply the entries that it has accepted, and commit a checkpoint that frees disk
 space.
 """
 
@@ -70,7 +70,7 @@ class Ballast:
         return True
 
     def release(self) -> None:
-        """Frees all of the space."""
+        """Frees all reserved disk space."""
         with self._lock:
             if self.held_bytes:
                 file = self._disk.open(self.path)

@@ -85,6 +85,8 @@ class Checkpointer:
     `submit` runs a task on a worker thread, and `post` runs one on the event loop. `on_durable(base, seconds)` is
     called after each checkpoint, when the journal may be compacted up to `base.index`. `on_fatal` receives errors that
     must stop the process. `fault` is called with the name of each step, so that tests can inject failures.
+
+    `term_at(index)` returns the term of a journal entry, or None if the journal does not know it.
     """
 
     def __init__(
@@ -117,9 +119,9 @@ class Checkpointer:
         # Holds superseded space images, so that their slots are not reused while the durable checkpoint needs them.
         self._needed: list[object] = []
         storage.recovered = None
-        book = machine.registry.undo_book
-        blobs = ((number, blob.pieces) for number, blob in book.blobs.items())
-        self._compactor = UndoCompactor(storage.undo, blobs, book.next_blob)
+        undo_book = machine.registry.undo_book
+        blobs = ((blob_no, blob.pieces) for blob_no, blob in undo_book.blobs.items())
+        self._compactor = UndoCompactor(storage.undo, blobs, undo_book.next_blob)
         self._dead_segments: set[int] = set()  # undo segments to drop
         self._last_run_failed = False
         self.needs_rewrite = False  # set if stored rows are corrupt, so that the next checkpoint writes a new file
@@ -152,7 +154,7 @@ class Checkpointer:
         if self.needs_full_state:
             frozen = self.machine.freeze(whole=True)
         undo = self.storage.undo
-        base = Base(index, frozen.meta.applied_term, index - 1, prev_term or 0, b"")
+        base = Base(index, frozen.meta.applied_term, index - 1, prev_term or 0, b"")  # the worker computes the digest
         dead_segments = [segment for segment in undo.dead_segments() if segment not in self._dead_segments]
         run = CheckpointRun(frozen, base, undo.mark(), dead_segments, started_ms)
         run.rewrites_file = self.needs_rewrite
@@ -174,6 +176,7 @@ class Checkpointer:
             self._post(lambda: self._finish(run))
 
     def _make_durable(self, run: CheckpointRun, *, replace: bool = False) -> None:
+        """Hashes, syncs and commits the state of `run`. With `replace`, all previously stored rows are discarded."""
         self._fault("frozen")
         storage = self.storage
         content_digest = run.content_digest = ContentDigest() if replace else self._content_digest
@@ -290,6 +293,8 @@ class Checkpointer:
         """Starts to install another node's state, whose pages and undo records are already in this node's files.
 
         Pass the result to `commit_install` on a worker thread, and then to `finish_install` on the event loop.
+
+        `prev_index` and `prev_term` identify the entry before the state's last one. `digest` is its content digest.
         """
         invariant(not self.running, "only one checkpoint may run at a time")
         invariant(frozen.whole, "an installed state must be complete", index=frozen.meta.applied_index)
@@ -315,7 +320,7 @@ class Checkpointer:
 
     def finish_install(self, run: InstallRun) -> None:
         """Switches the machine to the installed state, and releases the old state."""
-        old_registry_holder = [self.machine.registry]
+        old_registry_holder = [self.machine.registry]  # a list, which a worker can clear to free the registry
         self.machine.replace(run.frozen, run.registry)
         self._free_in_thread_if_large(old_registry_holder, len(old_registry_holder[0].by_uid))
         self.storage.undo.recount(piece for pieces in run.frozen.blobs.values() for piece in without_holes(pieces))

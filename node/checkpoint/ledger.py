@@ -81,6 +81,8 @@ class CheckpointPlan:
     """The row changes that bring the checkpoint file up to date with a frozen state.
 
     With `replace`, all rows are rewritten, for example after a snapshot transfer. The ledger must then be empty.
+
+    `packed_digests` has the digest of each packed space in `frozen`, by uid.
     """
 
     def __init__(
@@ -237,7 +239,7 @@ class CheckpointPlan:
         return page_table
 
     def _delete_owner(self, table: str, key: bytes, owner: Owner) -> None:
-        """Deletes a row that owned leaves."""
+        """Deletes the row that stores the page table of `owner`, and releases the leaves of that page table."""
         self.rows[table].append((key, None))
         self._release_leaves(owner)
 
@@ -258,7 +260,10 @@ class CheckpointPlan:
     # ------------------------------------------------------------ rows
 
     def tables(self, base: Base, undo_tail: int) -> Iterator[tuple[str, Iterable[Row] | None]]:
-        """Yields the rows to write, table by table; None empties the table."""
+        """Yields (table name, rows to write). None instead of rows clears the table.
+
+        `base` and `undo_tail`, the position at which the undo log ends, are stored in the checkpoint's header.
+        """
         for table in self.cleared_tables:
             yield table, None
         yield LEAF, self._leaf_rows()

@@ -284,7 +284,10 @@ class _CheckpointLoader:
             self.leaves[leaf_id] = adopt_leaf(heap, stored_leaf, leaf_id)
 
     def _load_page_table(self, owner: Owner, raw: bytes, page_size: int | None = None) -> Leaves:
-        """Resolves a stored page table to loaded leaves, and records in the ledger that `owner` refers to them."""
+        """Resolves a stored page table to loaded leaves, and records in the ledger that `owner` refers to them.
+
+        Raises Corrupt if a leaf is missing, or if `page_size` is given and the leaf has another page size.
+        """
         leaf_numbers, packed_ids = unpack_table(raw)
         leaves: Leaves = {}
         refs = self.ledger.leaf_refs
@@ -375,6 +378,7 @@ class _CheckpointLoader:
         return leaves_by_uid
 
     def _load_windows(self) -> dict[int, list[tuple[int, WindowRow]]]:
+        """Returns the stored chunks of each undo window as (first LVC, chunk), by uid."""
         chunks_by_uid: dict[int, list[tuple[int, WindowRow]]] = {}
         for key, value in self._verified_rows(WINDOW):
             uid, first_lvc = U64_PAIR.unpack(key)

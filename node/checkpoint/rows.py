@@ -71,14 +71,14 @@ class SpaceRow(msgspec.Struct, array_like=True, frozen=True):
     meta: SpaceMeta
     window_first_lvc: int
     window_count: int
-    leaves: bytes
+    leaves: bytes  # encoded by `pack_table`
 
 
 class SnapshotRow(msgspec.Struct, array_like=True, frozen=True):
     """A snapshot with its page table."""
 
     meta: SnapshotMeta
-    leaves: bytes
+    leaves: bytes  # encoded by `pack_table`
 
 
 class WindowRow(msgspec.Struct, array_like=True, frozen=True):
@@ -94,7 +94,7 @@ encode: Final = msgspec.msgpack.Encoder().encode
 def decode(raw: bytes | memoryview, row_type: Any, path: str) -> Any:
     """Decodes a msgpack value of type `row_type`, or raises Corrupt.
 
-    The checksum has already been verified, so a failure means that an incompatible version wrote the value.
+    The checksum has already been verified, so a failure means that an incompatible release wrote the value.
     """
     try:
         return msgspec.msgpack.decode(raw, type=row_type)
@@ -169,7 +169,7 @@ def pack_table(leaves: Leaves, id_of: Callable[[Leaf], int]) -> tuple[bytes, byt
 
 def unpack_table(raw: bytes) -> tuple[list[int], bytes]:
     """Returns the leaf numbers of an encoded page table, and its leaf ids, which stay encoded."""
-    count = len(raw) // 12
+    count = len(raw) // 12  # each leaf has a 4-byte number and an 8-byte id
     return np.frombuffer(raw, "<u4", count).tolist(), bytes(raw[4 * count :])
 
 
@@ -179,7 +179,7 @@ def list_ids(ids: bytes) -> list[int]:
 
 
 def changed_ids(old: bytes, new: bytes) -> tuple[list[int], list[int]]:
-    """Returns added ids and removed ids. Each id occurs once in a table."""
+    """Compares the encoded leaf ids of two page tables, neither with duplicates. Returns (added ids, removed ids)."""
     if old == new:
         return [], []
     if not old:
@@ -217,10 +217,10 @@ class StoredLeaf(msgspec.Struct, frozen=True):
     """A leaf as it was stored. `digests` are those of the present pages, in the order of their positions."""
 
     page_size: int
-    block: bytes
-    slots: npt.NDArray[np.uint32]
+    block: bytes  # the versions, slots and marks of all 256 entries (node/pages/page_table.py)
+    slots: npt.NDArray[np.uint32]  # the slots of the present pages
     digests: npt.NDArray[np.uint8]
-    digest: bytes
+    digest: bytes  # the digest of the leaf itself
 
 
 def unpack_leaf(raw: memoryview, path: str) -> StoredLeaf:

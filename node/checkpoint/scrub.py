@@ -100,11 +100,11 @@ def heap_steps(heaps: HeapSet, report: ScrubReport) -> Steps:
 def _heap_step(heap: Heap, slots: U32, report: ScrubReport) -> ScrubStep:
     # Skip slots that were freed or written since they were listed.
     slots = slots[(heap.refs[slots] > 0) & ((heap.flags[slots] & HASHED) != 0)]
-    heap.retain(slots)  # neither freed nor written while they are read
+    heap.retain(slots)  # the extra references keep the slots from being freed or written during the read
 
     def release_slots() -> None:
         for slot in slots.tolist():
-            heap.drop(slot)
+            heap.drop(slot)  # removes only this step's reference
 
     def finish(suspect_slots: list[int]) -> None:
         report.pages += len(slots)
@@ -168,13 +168,17 @@ _RecordLocation = tuple[File, int, int]  # file, offset, and the salt that seeds
 def undo_steps(
     get_book: Callable[[], UndoBook], undo: UndoLog, report: ScrubReport, on_corrupt: Callable[[int, Corrupt], None]
 ) -> Steps:
-    """Verifies every live record of the undo log. Calls `on_corrupt(blob_no, error)` for each corrupt record."""
+    """Verifies every live record of the undo log. Calls `on_corrupt(blob_no, error)` for each corrupt record.
+
+    `get_book` returns the current index of undo records, which a snapshot transfer may replace during the pass.
+    """
     batch: list[_RecordRef] = []
     batch_bytes = 0
     for blob_no in list(get_book().blobs):
         blob = get_book().blobs.get(blob_no)
         if blob is None:
             continue
+        # A hole is a part of a blob that is no longer stored, because its records were evicted.
         batch += [(blob_no, position, size) for position, size in without_holes(blob.pieces)]
         batch_bytes += blob.stored_bytes
         if batch_bytes >= STEP_BYTES:
@@ -270,7 +274,7 @@ def row_steps(checkpointer: Checkpointer, report: ScrubReport, on_corrupt: Calla
             if batch.last_key is None:
                 break
             key = batch.last_key
-    if ledger is checkpointer.storage.ledger:
+    if ledger is checkpointer.storage.ledger:  # a snapshot transfer or a rewrite of the file replaces the ledger
         # A leaf that was in the ledger both before and after the pass must have a row.
         for leaf_id in sorted((initial_leaf_ids & ledger.leaf_refs.keys()) - seen_leaf_ids):
             error = Corrupt(f"{store.path}#{LEAF}/{leaf_id}", 0, "a leaf", "no such row")
@@ -313,6 +317,7 @@ def _verify_row_batch(checkpointer: Checkpointer, table: str, after_key: bytes |
 
 def check_leaf(location: str, leaf: StoredLeaf) -> None:
     """Raises Corrupt unless the digest of a stored leaf matches the digests of its pages."""
+    # In a leaf's block, the slot numbers follow the 8-byte versions of all pages.
     slots = np.frombuffer(leaf.block, np.uint32, LEAF_PAGES, 8 * LEAF_PAGES)
     digests = np.empty((LEAF_PAGES, DIGEST_BYTES), np.uint8)
     digests[:] = np.frombuffer(zero_page_digest(leaf.page_size), np.uint8)

@@ -99,7 +99,7 @@ class CheckpointStore:
     def _make_durable(self) -> None:
         """Syncs the existing checkpoint, which may be only in the page cache if the previous process was killed.
 
-        This node will reuse slots that only an older checkpoint needs, so that one must not reappear after a power
+        This node will reuse slots that only an older checkpoint needs, so that checkpoint must not return after a power
         failure.
         """
         try:
@@ -194,7 +194,7 @@ class CheckpointStore:
         return new_bytes, touched_pages
 
     def _reserve(self, nbytes: int) -> None:
-        """Allocates the space that the commit may need, because LMDB reports a full disk as EIO, like a broken one."""
+        """Preallocates disk space for the commit, because LMDB reports both a full and a failing disk as EIO."""
         fd = os.open(self.path, os.O_RDWR | os.O_CLOEXEC)
         try:
             original_size = os.fstat(fd).st_size

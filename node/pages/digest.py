@@ -118,7 +118,7 @@ def root_digest(page_size: int, size: int, leaves: Iterable[tuple[int, bytes]]) 
 
 
 def root_of_digests(digests: bytes, page_size: int, size: int) -> bytes:
-    """Returns the root of a state of at most 256 pages, given their digests."""
+    """Returns the root of a state of `size` bytes and at most 256 pages, given the concatenated page digests."""
     padded_digests = digests + absent_digests(page_size)[len(digests) :]
     return root_digest(page_size, size, [(0, leaf_digest(padded_digests))])
 

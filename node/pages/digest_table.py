@@ -1,7 +1,7 @@
 """The digests of all spaces in uid order, from which the digest of the entire state is computed.
 
-They are stored in arrays, so a million spaces take 32 MB. Hashing all of them takes a few milliseconds, regardless of
-how many have changed.
+The digests are stored in arrays, so a million spaces take 32 MB. Hashing all of them takes a few milliseconds,
+regardless of how many have changed.
 """
 
 from __future__ import annotations

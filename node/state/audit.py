@@ -47,7 +47,7 @@ class AuditView:
     """The input of one audit, which contains the spaces that may have changed since the previous audit.
 
     If `initial_digests` is set, it replaces all digests that the auditor has cached, and `spaces` also includes every
-    space that it lacks.
+    space that `initial_digests` lacks.
     """
 
     index: int
@@ -128,7 +128,8 @@ class Auditor:
             {uid: self._hash_space(uid, image, level) for uid, image in view.spaces.items()}, view.removed_uids
         )
         hasher = _STATE_HASHER.copy()
-        hasher.update(_encode((msgspec.structs.replace(view.meta, blob_no=0), view.counts)))  # local to a node
+        # `blob_no` is excluded, because it differs between nodes.
+        hasher.update(_encode((msgspec.structs.replace(view.meta, blob_no=0), view.counts)))
         self._space_digests.feed(hasher)
         return hasher.digest(DIGEST_BYTES)
 
@@ -185,4 +186,4 @@ def _metadata_digest(leaf: Leaf) -> bytes:
     return digest
 
 
-Slices = Iterator[AuditView | None]
+Slices = Iterator[AuditView | None]  # yields None where other work may run, and finally the view

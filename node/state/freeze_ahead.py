@@ -76,7 +76,10 @@ class Preparation:
         self._ticks_left: int | None = None
 
     def mark_stale(self, spaces: set[int], rows: dict[str, set[Any]]) -> None:
-        """Records that these spaces and rows have changed, so that their images are captured again."""
+        """Records that these spaces and rows have changed, so that their images are captured again.
+
+        `spaces` holds uids, and `rows` maps the name of a table to the names of its changed rows.
+        """
         self.spaces.stale |= spaces
         for name, changed_names in rows.items():
             self.tables[name].stale |= changed_names

@@ -112,7 +112,10 @@ class PackedRowBatch:
         return self.item_offsets(self.records_offset + field_offset, self.column("records"), ENTRY.size)
 
     def relocated(self, slots: npt.ArrayLike, blob_numbers: npt.ArrayLike, offsets: npt.ArrayLike) -> list[bytes]:
-        """Returns copies of the rows in which the slots and the locations of the undo records are replaced."""
+        """Returns copies of the rows in which the slots and the locations of the undo records are replaced.
+
+        `slots` is in the order of `all_slots`. `blob_numbers` and `offsets` are in the order of `record_column`.
+        """
         buffer = self._buffer.copy()
         for field_offsets, dtype, values in (
             (self._slot_offsets(), np.dtype("<u4"), slots),

@@ -75,7 +75,10 @@ class PackedSnapshots:
             space.add_snapshot(SnapshotState(meta.facts, {}, meta.after, meta.due_ms))
 
     def encode(self, space: SpaceState, live: Packed) -> tuple[Row, bytes]:
-        """Returns the fixed fields and the tail for the space's current snapshots. New ones get the pages of `live`."""
+        """Returns the fixed fields and the tail of a row that has the current snapshots of `space`.
+
+        `live` is the packed form of the current state, whose pages the new snapshots share.
+        """
         row = live.row
         live_table = live_table_of(live.raw, row)
         live_slots = live.raw[slots_offset(row) : slots_offset(row) + SLOT_BYTES * row.live_slot_count]
@@ -98,7 +101,7 @@ class PackedSnapshots:
         snapshot_slots = b"".join(slots)
         trailer = _encode(Trailer(roots if any(roots) else (), ()))
 
-        row.version = PLAIN
+        row.version = PLAIN  # the new tail has no stamp; the caller adds it
         row.cold_bytes = self._policy_stop + len(encoded_cold_fields)
         row.is_special = has_timers_or_deletions(
             cold_fields.interval_due_ms, metas, cold_fields.gone or cold_fields.away

@@ -80,7 +80,7 @@ class Spaces:
         self._partly_unpacked = OrderedDict[int, None]()  # uids of the other objects, in eviction order
         self.images: dict[int, AnyImage] = {}  # from the last freeze, or newer
         self.replaced: list[AnyImage] = []  # superseded images whose pages the durable checkpoint may still need
-        self._unfrozen_uids = set[int]()  # their images are in no freeze, and can be freed as soon as they are replaced
+        self._unfrozen_uids = set[int]()  # spaces whose image is in no freeze, and can be freed once it is replaced
         self.objects_max = OBJECTS_MAX
         self.packed_snapshot_count = 0  # number of snapshots in spaces that are neither deleted nor fully unpacked
         self.names = SortedNames()
@@ -128,7 +128,7 @@ class Spaces:
         self.names = SortedNames(uids)
 
     def replace(self, uid: int, image: AnyImage | None) -> None:
-        """Replaces the image of a space, or removes it."""
+        """Replaces the image of a space, or removes the image if `image` is None."""
         old_image = self.images.get(uid)
         if old_image is image:
             return
@@ -320,15 +320,15 @@ class Spaces:
         return None if packed is None else (packed.row, packed.heap, packed.leaves())
 
     def finish_some(self, uid: int) -> bool:
-        """Completes some of a rollback's deferred page table work. Returns whether there was any.
+        """Completes some of a rollback's deferred page table work. Returns whether more remains.
 
-        Otherwise, freezing the table would have to do all of that work in one step.
+        Without these calls, freezing the table would have to do all of that work in one step.
         """
         space = self.objects.get(uid)
         return space is not None and space.table.materialize_batch()
 
     def tables_with(self, uid: int, heap: Heap, slots: U32) -> Tables:
-        """Returns all page tables of a space, unless they certainly have none of these slots."""
+        """Returns all page tables of a space, or an empty list if a quick check shows that none refers to `slots`."""
         if (packed := self.packed(uid)) is not None:
             if packed.heap is not heap or not np.isin(np.frombuffer(packed.slots, np.uint32), slots).any():
                 return []
@@ -595,7 +595,7 @@ class SortedNames:
             del self._chunks[chunk_index], self._first_names[chunk_index]
 
     def count_before(self, name: str) -> int:
-        """Returns how many names sort before that one, whether it exists or not."""
+        """Returns how many names sort before `name`, which need not be in the list."""
         chunk_index = bisect_right(self._first_names, name) - 1
         return (
             0

@@ -14,7 +14,7 @@ from lastgood_server.node.log.results import Refusal
 from lastgood_server.node.state.image import StageImage
 from lastgood_server.node.tables.rows import Rows
 
-Writes = list[tuple[int, memoryview]]
+Writes = list[tuple[int, memoryview]]  # (offset in the space, data)
 
 WRITE_OVERHEAD_BYTES: Final = 64  # counted for each staged write, in addition to its data
 

@@ -80,7 +80,7 @@ class KvBook:
         self._prefix_indexes: dict[str, int] = {}  # the cache of `index_below`
         self.table = Rows[str, KvRow](lambda key: self.rows.get(key), lambda: self.rows)
         self.log_table = Rows[int, KvChange](self._find_change, self._logged_seqs, lambda: self.meta.log_seq)
-        self.authors = Rows[int, int](newest=lambda: self.meta.newest)  # index of a change -> its author, if known
+        self.authors = Rows[int, int](newest=lambda: self.meta.newest)  # index of a change -> author number, if known
         self.author = 0  # author of the next changes, 0 = none
 
     # ------------------------------------------------------------ reading
@@ -126,7 +126,7 @@ class KvBook:
         return len(self._uncommitted)
 
     def next_index(self, log_index: int) -> int:
-        """Returns the index that a change by this log entry gets."""
+        """Returns the store's index for the next commit, which the log entry `log_index` makes."""
         return max(self.meta.newest + 1, log_index)
 
     def put(self, key: str, value: bytes, flags: int, index: int) -> KvRow:

@@ -38,11 +38,14 @@ class Lineage(NamedTuple):
     ancestors: tuple[Ancestor, ...] = ()  # the last ANCESTORS_MAX ancestors, oldest first
 
     def after_recovery(self, predecessor: Ancestor, key: str) -> Lineage:
-        """Returns the lineage of the successor, which has another key."""
+        """Returns the lineage of the cluster that replaces `predecessor`. `key` identifies the new cluster."""
         return Lineage(key, (*self.ancestors, predecessor)[-ANCESTORS_MAX:])
 
     def ancestor_of_incarnation(self, incarnation: str, members: Iterable[str]) -> Ancestor | None:
-        """Returns the newest ancestor to which a data directory belonged, unless a current member uses it."""
+        """Returns the newest ancestor to which a data directory belonged, unless a current member uses it.
+
+        `incarnation` is the directory's ID, and `members` holds the incarnations of the current members.
+        """
         if not incarnation or incarnation in members:
             return None
         return next((ancestor for ancestor in reversed(self.ancestors) if incarnation in ancestor.incarnations), None)

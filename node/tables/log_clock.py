@@ -134,7 +134,7 @@ class LogClock:
         counter = self._counters[next_row]
         if not next_row:  # The time precedes all rows.
             return LogTime(at_ms, first=0, stop=next_key, low=0, high=counter)
-        # Entries without a row are in the same second as the preceding row. If it has ended, they have all happened.
+        # Entries without a row are in the same second as the preceding row. All have happened if that second is over.
         has_second_ended = (at_ms + 1) // SECOND_MS > wall_times[next_row - 1] // SECOND_MS
         first_uncertain_key = next_key if has_second_ended else (self._indexes[next_row - 1] + 1) << POSITION_BITS
         return LogTime(at_ms, first=first_uncertain_key, stop=next_key, low=counter, high=counter)

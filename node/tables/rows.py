@@ -47,7 +47,7 @@ class RowsImage(NamedTuple):
 class Rows(Generic[Name, Row]):
     """Holds one table in memory, and tracks which rows have changed.
 
-    An owner that keeps the data in its own structures passes `find`, which returns a row in its stored form, and
+    A caller that keeps the data in its own structures passes `find`, which returns a row in its stored form, and
     `names`, which lists all rows. It must then add the name of each modified row to `changed` itself.
     """
 

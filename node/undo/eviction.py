@@ -11,7 +11,7 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
-GROUPS: Final = 4_096
+GROUPS: Final = 4_096  # the number of groups into which `EvictionQueue` divides the uids
 NEIGHBOURS: Final = 32  # consecutive uids that share a group
 STALE_KEYS_SLACK: Final = 64  # the heap is rebuilt when its stale keys outnumber the current ones by more than this
 UID_BITS: Final = 64

@@ -31,7 +31,7 @@ KEEPS_TAIL: Final = 2  # the last range holds the bytes that the new size trunca
 AUTHORED: Final = 4  # the transaction ID is followed by the number of the author (node/tables/authors.py)
 AUTHOR: Final = Layout(">I")
 
-# `UndoHeader` names the fields of HEAD.
+# `UndoHeader` names the fields of RECORD_HEADER.
 RECORD_HEADER: Final = Layout(">BBHHHIQQQQQQQQQIIQQQQQI")
 PAGE: Final = Layout(">QQIB")  # page, version before, mark before, present before
 RANGE: Final = Layout(">QIIII")  # offset, length, length of the before-image, its CRC, CRC of the written bytes
@@ -125,7 +125,7 @@ def log_seq_count(ranges: Any, flags: Any) -> Any:
 class UndoRange(NamedTuple):
     """One before-image: `before` covers [offset, offset + len(before)).
 
-    The rest of the range was zeros: beyond the size, or in absent pages.
+    The rest of the range of `length` bytes was zeros, because it lay beyond the size or in absent pages.
     """
 
     offset: int
@@ -142,7 +142,7 @@ class UndoRecord(NamedTuple):
     tx_id: str
     page_rows: memoryview
     ranges: list[UndoRange]
-    rollback: tuple[int, int, int, int, int] | None
+    rollback: tuple[int, int, int, int, int] | None  # the fields of ROLLED_BACK
     author: int  # number in node/tables/authors.py, 0 = none
 
     @property
@@ -164,12 +164,12 @@ def without_holes(pieces: Pieces) -> Pieces:
     return pieces if len(pieces) == 1 else tuple(piece for piece in pieces if piece[0] != HOLE)
 
 
-_EXTENT: Final = Layout(">BxHH2xIQQ")  # selects kind, id_bytes, ranges, pages, uid and lvc from HEAD
+_EXTENT: Final = Layout(">BxHH2xIQQ")  # selects kind, id_bytes, ranges, pages, uid and lvc from RECORD_HEADER
 _IMAGE_BYTES: Final = Layout(">12xI8x")  # selects the length of the before-image from RANGE
 
 
 def extent_of(raw: memoryview, start: int) -> tuple[int, int, int]:
-    """Returns uid, LVC and end of the record that begins at `start`. Raises LocalCorruption."""
+    """Returns (uid, LVC, end offset) of the record at offset `start`. Raises LocalCorruption."""
     try:
         kind, id_bytes, range_count, page_count, uid, lvc = _EXTENT.unpack_from(raw, start)
         ranges_start = (
@@ -193,7 +193,7 @@ def decode_record(raw: memoryview) -> UndoRecord:
     """Decodes a record that node/writes/transact.py or node/rollback/revert.py has encoded.
 
     The before-images are views into `raw`. Raises LocalCorruption if the format is invalid. Since the checksum has
-    already been verified, this means that another version wrote the record.
+    already been verified, this means that another release wrote the record.
     """
     try:
         return _decode_record(raw)

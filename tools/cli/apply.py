@@ -215,7 +215,7 @@ async def _plan_changes(
 
     Route changes that require a release are executed through `run_release`.
     """
-    # `Scope` is used only to fetch the metadata of the named spaces, so it needs no cluster identity.
+    # `Scope` is used only to fetch the metadata of the named spaces, so it needs no cluster identity (`Owner`).
     infos = await Scope(Owner("", ""), None, list(desired.spaces)).infos(store)
     changes = []
     for name, space in desired.spaces.items():
@@ -228,6 +228,7 @@ async def _plan_changes(
             set_policy = partial(lastgood.Space(store, info).set_policy, space.policy or lastgood.Policy())
             changes.append(Change("change", "space", name, differing_fields, set_policy))
     for route in await differing_routes(store, desired.routes):
+        # `draft.state` is the route as it is currently stored.
         action: Literal["create", "change"] = "change" if route.draft.state.rules else "create"
         execute = partial(run_release, route) if route.release else partial(apply_route, store, route)
         changes.append(Change(action, "route", route.service, _differing_rule_fields(route), execute))
@@ -274,7 +275,8 @@ async def _apply_change(out: Output, change: Change, *, dry_run: bool = False, d
     except lastgood.LastgoodError as error:
         return f"{kind} {name}: {to_failure(error).message}"
     if action == "change" and not fields:
-        return ""  # the route already matched its file, which only had to be marked as applied
+        # The route already matched its file. `execute` only stored the digest that marks the declaration as applied.
+        return ""
     _print_change(out, change, dry_run=dry_run, drift_number=drift_number)
     return ""
 

@@ -60,6 +60,7 @@ def bench(client: Client, seconds: float, only: str | None, pages: int) -> None:
         for name in names:
             await benchmarks[name](client, store, seconds, pages)
 
+    # `fast_loop` selects uvloop.
     client.run(
         run_benchmarks, fast_loop=True, status_message=f"measuring; each line takes {seconds:g} s or a little more"
     )
@@ -103,6 +104,7 @@ def quantile(values: list[float], fraction: float) -> float:
 
 
 def _print_result(client: Client, name: str, description: str, calls_per_s: float, latencies_s: list[float]) -> None:
+    """Prints a result as one line of text or, with --json, as three metrics."""
     p50_ms = quantile(latencies_s, 0.5) * 1000
     p99_ms = quantile(latencies_s, 0.99) * 1000
     client.out.say(f"{description:<42} {calls_per_s:>9,.0f}/s   p50 {p50_ms:.3g} ms, p99 {p99_ms:.3g} ms")

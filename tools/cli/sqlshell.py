@@ -147,7 +147,7 @@ class Shell(apsw.shell.Shell):
         if cmd and not os.path.getsize(cmd[-1]):  # SQLite would treat a missing or empty file as an empty database.
             raise self.Error(f"{cmd[-1]} is empty")
         super().command_restore(cmd)  # type: ignore[no-untyped-call]
-        self.runner.record_completion(changed=True)
+        self.runner.record_completion(changed=True)  # lets the runner count the commit, which bypassed it
 
     def command_import(self, cmd: list[str]) -> None:
         """import ?OPTIONS? FILE TABLE: Add the rows of a file to TABLE

@@ -24,7 +24,7 @@ from lastgood_server.tools.streams.outgoing import ByteCounter, OutgoingStream, 
 
 
 class Pages(NamedTuple):
-    """A frame of a state of `size` bytes."""
+    """A frame of pages. `size` is the size in bytes of the entire state to which the pages belong."""
 
     frame: PageFrame
     size: int
@@ -57,9 +57,9 @@ class StreamSource(Protocol):
     @property
     def byte_counter(self) -> ByteCounter: ...
     def items(self, first_frame: int) -> AsyncGenerator[Pages | StateEnd, None]:
-        """Yields the frames up to the verified end, starting no later than `first_frame` if it has them.
+        """Yields the page frames and the verified end of each state. Raises DamagedStream.
 
-        Raises DamagedStream.
+        The caller does not need the frames before `first_frame`, so a source may skip them.
         """
         ...
 

@@ -25,15 +25,16 @@ from lastgood.memento.plain import pack_plain
 class Rebuilder:
     """Converts one state for one encoding. The state must have been packed before, which rejects cycles."""
 
-    origins: Origins
+    origins: Origins  # what was recorded about each object when it was loaded
     encoding: Kind
     excluded: Collection[str]  # the fields that the codec does not save, as `Class.field`
     has_codec: bool
     omits_defaults: bool
-    """Whether unchanged defaults of fields that the stored schema lacks are omitted. If such a field was renamed, its
-    default would hide the value that is stored under the other name."""
+    """Whether to omit a field that the stored schema lacks, as long as it has its default value. If the field was
+    renamed, saving the default would hide the value that is stored under the other name."""
     is_versioned: bool
-    """False if a plain class may have saved the state. Such a class can replace one field by another."""
+    """Whether an undeclared field may be a declared one that a newer schema has renamed, so that changing the latter
+    is refused. False if a class without a codec may have saved the state; its fields can be replaced freely."""
     was_json: bool
     visited: list[tuple[Path, Any]] = dataclasses.field(default_factory=list)
     """All objects and dicts of the changed state."""
@@ -80,6 +81,7 @@ class Rebuilder:
         origin = self.origins.objects.get(id(instance))
         if origin is None:
             return rebuilt_fields
+        # `origin.removed` holds the defaults of the declared fields that the stored schema lacks.
         omitted_defaults = origin.removed.items() if self.omits_defaults else ()
         for name, default in omitted_defaults:
             if fields.get(name, default) == default:

@@ -25,7 +25,10 @@ def write_at(fd: int, content: bytes, offset: int) -> int:
 
 
 def write_through(fd: int, content: bytes, offset: int) -> None:
-    """Writes all of `content` and, on Linux, starts flushing it to disk, which shortens the final sync."""
+    """Writes all of `content` and, on Linux, starts flushing it to disk, which shortens the final sync.
+
+    The data is not durable until that sync.
+    """
     write_at(fd, content, offset)
     linux.start_write_back(fd, offset, len(content))
 

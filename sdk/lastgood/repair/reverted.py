@@ -1,6 +1,6 @@
 """Detects that a repair was reverted by a rollback, or by a writer that saved its old state without a condition.
 
-Raising `Leave` reports the space as one that may still need the repair.
+The exception `Leave` skips the space, and reports it as one that may still need the repair.
 """
 
 from __future__ import annotations
@@ -20,14 +20,14 @@ from lastgood.repair.versions import find_rollback_targets, first_saves
 from lastgood.states.differences import changes
 from lastgood.states.fields import ABSENT
 
-# A counter also counts as reverted if it has lost this fraction of the repair's delta, but not much more than all of
-# it. The save that overwrites a repair usually makes a change of its own.
+# The save that overwrites a repair usually makes a change of its own. A number therefore counts as reverted if its
+# distance from the old value is at most (1 - REVERTED_FRACTION) times the amount by which the repair changed it.
 REVERTED_FRACTION: Final = 0.75
 VALUE_CHARS_MAX: Final = 40
 
 
 async def check_not_reverted(space: RepairHandle, info: SpaceInfo, line: record.Repaired) -> None:
-    """Raises Leave if the space has lost its repair."""
+    """Raises Leave if the space has lost its repair. `line` is the space's entry in the repair record."""
     if info.lvc == line.lvc:
         return
     rollback_reason = None
@@ -49,7 +49,7 @@ async def describe_overwrite(
     """Describes the save that may have overwritten the repair at version `lvc`, if there is one.
 
     A writer that has missed the repair reveals this with its first save. Later changes to the same fields are
-    legitimate. If those saves are no longer retained, the current state is the only evidence.
+    legitimate. If the writers' first saves are no longer retained, the current state is the only evidence.
     """
     if info.policy.conditional or info.lvc == lvc:
         return None
@@ -107,7 +107,7 @@ class RepairedFields:
         )
 
     def is_lost(self, state: Any) -> bool:
-        """Returns whether none of these fields has its repaired value, and at least half have their old value."""
+        """Returns whether no field has its repaired value, and at least half are at or near their old value."""
         current_changes = self._changes_from_old(state)
         reverted_count = 0
         for path, repair_change in self._repair_changes.items():
