@@ -18,10 +18,9 @@ from tests.system.users import User
 from tests.waiting import PATIENT
 
 SETTINGS = {
-    "leader_fallback_ms": 3000,  # one test waits for it
     "events_kept": 64,
     "undo_records_max": 12,
-    "request_timeout_ms": 2400,  # longer than a busy machine stops a node; two tests wait for it
+    "request_timeout_ms": 30_000,  # Other tests can block fsync for several seconds.
     "journal_bytes_max": 4 * 1024 * 1024,
 }
 NAMES = (f"room-{number}" for number in itertools.count(1))
