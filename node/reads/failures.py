@@ -22,15 +22,19 @@ from lastgood_server.node.tables.bulk import BulkSnapshot
 from lastgood_server.node.writes.routes import ROUTE_KEY_PREFIX
 
 DUE_SOON_MS: Final = 10_000  # an update that is due within this time may expire before a new entry is applied
-# These succeed however full the table is, so they are only counted.
-NEVER_FAIL: Final = (ops.ConfirmUpdateOp, ops.AbortUpdateOp, ops.RollbackKvOp, ops.UndoKvOp)
+# These succeed however full the table is. The rows that they add still count against later operations.
+ALWAYS_SAFE_OPERATIONS: Final = (ops.ConfirmUpdateOp, ops.AbortUpdateOp, ops.RollbackKvOp, ops.UndoKvOp)
 
 
 def predict_apply_failure(
     registry: Registry, operation: ops.LogOperation, now_ms: int, in_flight: int = 0
 ) -> str | None:
-    """Describes the request if apply may fail on it after `in_flight` more bulk operations, or returns None."""
-    if registry.level >= SAFE_BULK_PRUNING or isinstance(operation, NEVER_FAIL):
+    """Predicts whether apply may fail on the operation after unapplied entries have added `in_flight` bulk operations.
+
+    Returns None if the operation is safe. Otherwise, it returns a noun phrase for the unsafe action, which the leader
+    inserts into its error message.
+    """
+    if registry.level >= SAFE_BULK_PRUNING or isinstance(operation, ALWAYS_SAFE_OPERATIONS):
         return None
     bulk = registry.bulk
     open_updates = registry.updates.open
@@ -58,8 +62,8 @@ def bulk_rows_needed(registry: Registry, operation: ops.LogOperation) -> int:
             space_count = (
                 len(operation.spaces) if operation.spaces is not None else registry.count(operation.prefix or "")
             )
-            labels_prefix = operation.prefix is not None and operation.label is not None
-            return int(labels_prefix or space_count > registry.limits.update_spaces_max)
+            is_labelled_prefix = operation.prefix is not None and operation.label is not None
+            return int(is_labelled_prefix or space_count > registry.limits.update_spaces_max)
         case ops.BulkSnapshotOp():
             return 1
         case ops.OpenUpdateOp() | ops.OpenHeldUpdateOp():
@@ -68,15 +72,16 @@ def bulk_rows_needed(registry: Registry, operation: ops.LogOperation) -> int:
             update = registry.updates.open.get(operation.update)
             return 2 if operation.spaces and update is not None and update.prefix is not UNSET else 0
         case ops.GrowUpdateOp():
-            return 4  # one snapshot for the named spaces and one for the new share, each counted twice
+            return 4  # one snapshot for the named spaces and one for the added range of name hashes, each counted twice
         case ops.ConfirmUpdateOp() | ops.AbortUpdateOp():
             return len(registry.bulk.snapshot_seqs_for_update(operation.update))
-        case ops.RollbackSpacesOp():  # each target, its undo snapshot and its `BulkEnd`, plus one fence
+        case ops.RollbackSpacesOp():  # each target, its undo snapshot and the rollback to it, plus one fence
             return 3 * max(1, len(_target_snapshots(registry, operation))) + 1
         case ops.ReplaceSpacesOp():
             return 2
         case ops.RollbackKvOp() | ops.UndoKvOp():  # a fence for the old and the new spaces of each route
-            return 2 * sum(key.endswith("/spaces") for key, _ in registry.kv.below(ROUTE_KEY_PREFIX))
+            route_rows = registry.kv.below(ROUTE_KEY_PREFIX)
+            return 2 * sum(key.endswith("/spaces") for key, _ in route_rows)
     return 0
 
 

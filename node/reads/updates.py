@@ -86,9 +86,9 @@ class UpdateReader(Reader):
         if update.spaces is UNSET:  # `parts` lists all of its spaces
             return list(update.parts[start : start + limit])
         bulk_seqs = registry.bulk.snapshot_seqs_for_update(update_id)
-        uids = chain.from_iterable(registry.bulk.taken[seq] for seq in bulk_seqs)
+        snapshotted_uids = chain.from_iterable(registry.bulk.taken[seq] for seq in bulk_seqs)
         parts = []
-        for uid in islice(uids, start, start + limit):
+        for uid in islice(snapshotted_uids, start, start + limit):
             space = registry.by_uid.get(uid)
             if space is None:
                 continue

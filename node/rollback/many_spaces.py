@@ -50,7 +50,7 @@ from lastgood_server.node.log.results import (
 )
 from lastgood_server.node.rollback.catch_up import live_view
 from lastgood_server.node.rollback.planning import (
-    TOO_LATE,
+    PREPARATION_OUTDATED,
     BulkRollbackPlan,
     plan_rollback,
 )
@@ -65,7 +65,7 @@ from lastgood_server.node.snapshots.take import (
 )
 from lastgood_server.node.state.registry import PREPARED_TTL, Registry
 from lastgood_server.node.state.space import MOMENT, SpaceState
-from lastgood_server.node.tables.bulk import BulkEnd, BulkOperation, BulkSnapshot, BulkWayBack
+from lastgood_server.node.tables.bulk import BulkEnd, BulkOperation, BulkSnapshot, BulkUndoSnapshot
 from lastgood_server.node.undo.window import DiscardingUndoBook
 from lastgood_server.node.writes.catalogue import Catalogue, check_reason, update_in_progress_refusal
 from lastgood_server.node.writes.keys import KeyChanges
@@ -107,7 +107,7 @@ class BulkRollbacks:
         staged_writes = registry.stages.collect(stage, stage_part_count)
         bulk_snapshot = registry.bulk.snapshot_at_index(request.snapshot_index)
         if bulk_snapshot is None or isinstance(staged_writes, Refusal):
-            yield staged_writes if isinstance(staged_writes, Refusal) else TOO_LATE
+            yield staged_writes if isinstance(staged_writes, Refusal) else PREPARATION_OUTDATED
             return
 
         checked_spaces = []
@@ -125,9 +125,9 @@ class BulkRollbacks:
                 if registry.level < DELETION_HISTORY or not is_at_snapshot:
                     self.catalogue.find(metadata.name)  # applies the pending bulk operations
             space = registry.by_uid.get(older.uid)
-            state = None if space is None else at_bulk_snapshot(registry, space, bulk_snapshot.seq)
+            state = None if space is None else copy_at_bulk_snapshot(registry, space, bulk_snapshot.seq)
             if space is None or state is None or state.lvc != older.base:
-                yield TOO_LATE
+                yield PREPARATION_OUTDATED
                 return
             if isinstance(older, Replacement):
                 writes = writes_of(older, space.page_size)
@@ -195,7 +195,7 @@ class BulkRollbacks:
             snapshot = registry.bulk.operations[seq]
             if only_uids != () and (scope := self._scope_fields(snapshot, prefix)) is not None:
                 scope["uids"] = only_uids or scope["uids"]
-                end_fields: dict[str, Any] = {"update": update, "back": back, "reason": reason, "fence": epoch}
+                end_fields: dict[str, Any] = {"update": update, "is_rollback": back, "reason": reason, "fence": epoch}
                 registry.add_bulk(
                     BulkEnd(to=(snapshot.seq,), **scope, **end_fields, **self.catalogue.next_bulk_fields())
                 )
@@ -247,20 +247,22 @@ class BulkRollbacks:
         if not targets:
             for uid in plan.restored_uids:  # restored first, because the combined snapshot must cover them
                 registry.bring_back(registry.by_uid[uid])
-            combined_snapshot = yield from self._combine_snapshots(request.prefix, plan.own_snapshots)
+            combined_snapshot = yield from self._combine_snapshots(request.prefix, plan.per_space_snapshots)
             targets = [combined_snapshot]
         label = undo_label(self.catalogue, request.ident)
         self._take_undo_snapshots(plan, targets, request.prefix, label)
         deleted_names = [registry.by_uid[uid].name for uid in plan.created_uids[:REPORTED_NAMES_MAX]]
         yield from self._delete_and_restore(plan)
 
-        is_undo = any(isinstance(snapshot, BulkWayBack) for snapshot in plan.bulk_snapshots)
+        is_undo = any(isinstance(snapshot, BulkUndoSnapshot) for snapshot in plan.bulk_snapshots)
         only_uids = tuple(sorted({*plan.reverted_uids, *plan.restored_uids})) if is_undo else None
         target_seqs = [snapshot.seq for snapshot in targets]
         epoch = self.end_bulk_snapshots(target_seqs, prefix=request.prefix, reason=request.reason, only_uids=only_uids)
         if request.fence is not None:  # all spaces under that prefix also get the new epoch
             registry.add_bulk(
-                BulkEnd(to=(), back=False, prefix=request.fence, fence=epoch, **self.catalogue.next_bulk_fields())
+                BulkEnd(
+                    to=(), is_rollback=False, prefix=request.fence, fence=epoch, **self.catalogue.next_bulk_fields()
+                )
             )
         yield self._report(request, plan, label, epoch, deleted_names)
 
@@ -269,7 +271,7 @@ class BulkRollbacks:
     ) -> None:
         """Takes the bulk snapshots with which the rollback can be undone, one for each target."""
         registry = self.registry
-        # A `BulkWayBack` also lists the affected spaces, so that the undo leaves all others unchanged.
+        # A `BulkUndoSnapshot` also lists the affected spaces, so that the undo leaves all others unchanged.
         make_snapshot: Callable[..., BulkSnapshot] = BulkSnapshot
         affected_count = len(plan.reverted_uids) + len(plan.created_uids) + len(plan.restored_uids)
         if registry.level >= EXACT_BULK_UNDO and affected_count <= UNDO_LIST_SPACES_MAX:
@@ -277,7 +279,7 @@ class BulkRollbacks:
             if not plan.bulk_snapshots:
                 changed_uids.difference_update(plan.restored_uids)
             make_snapshot = partial(
-                BulkWayBack, changed=tuple(sorted(changed_uids)), returned=tuple(plan.restored_uids)
+                BulkUndoSnapshot, changed_uids=tuple(sorted(changed_uids)), restored_uids=tuple(plan.restored_uids)
             )
         for target in targets:
             if (scope := self._scope_fields(target, prefix)) is not None:
@@ -323,14 +325,14 @@ class BulkRollbacks:
         return SpacesRolledBack(index=entry.index, epoch=epoch, **summary)
 
     def _combine_snapshots(
-        self, prefix: str | None, own_snapshots: list[tuple[SpaceState, int]]
+        self, prefix: str | None, per_space_snapshots: list[tuple[SpaceState, int]]
     ) -> Generator[None, None, BulkSnapshot]:
         """Combines snapshots that were taken individually into one bulk snapshot.
 
-        `own_snapshots` pairs each space with the ID of its snapshot.
+        `per_space_snapshots` pairs each space with the ID of its snapshot.
         """
         snapshots = []
-        for count, (space, snapshot_id) in enumerate(own_snapshots, 1):
+        for count, (space, snapshot_id) in enumerate(per_space_snapshots, 1):
             self.catalogue.find(space.name)  # applies the pending bulk operations
             snapshots.append((space, space.snapshots[snapshot_id]))
             if count % SPACES_PER_SLICE == 0:
@@ -345,7 +347,7 @@ def undo_label(catalogue: Catalogue, request_id: RequestId | None) -> str:
     return f"{UNDO_LABEL_PREFIX}{catalogue.fleet_step(request_id) or catalogue.registry.bulk.seq + 1}"
 
 
-def at_bulk_snapshot(registry: Registry, space: SpaceState, bulk_seq: int) -> SpaceState | None:
+def copy_at_bulk_snapshot(registry: Registry, space: SpaceState, bulk_seq: int) -> SpaceState | None:
     """Returns a modifiable copy of the space as of a bulk snapshot, or None if that state is no longer retained."""
     snapshot_id = dict(space.taken).get(bulk_seq)
     if snapshot_id is None:  # the space has not changed since the bulk snapshot

@@ -95,8 +95,7 @@ def replace_spaces(
 
     make_operation: Callable[..., BulkReplace] = BulkReplace
     if isinstance(request, ReplacePartsOp):
-        # Only the path `only` is rolled back. `everywhere` means in all members, not only those that match a condition.
-        make_operation = partial(BulkReplacePart, only=request.only or "", everywhere=request.everywhere)
+        make_operation = partial(BulkReplacePart, path=request.only or "", in_all_members=request.everywhere)
         if request.steps:  # key-value changes that are committed together with the rollback
             for key_outcome in keys.run(request.steps, request.reason):
                 if isinstance(key_outcome, Refusal):

@@ -24,13 +24,17 @@ RECORDS_PER_SLICE: Final = 64
 def page_at_version(registry: Registry, uid: int, page: int, version: int) -> Iterator[bytes | None]:
     """Yields candidates for the content of a page, the most likely first, and None where other work may run.
 
-    Must run on the apply thread. The space may change during a yield, which does not invalidate the work so far. A
-    candidate can be wrong, because the record of a truncation retains the untruncated page under the same version.
+    Must run on the event loop that applies the log. The space may change during a yield, which does not invalidate the
+    work so far.
+
+    One version can have several candidates. If a transaction writes a page and then truncates it, the untruncated page
+    is retained for undoing, and both copies have the version of that transaction.
     """
     space = registry.by_uid.get(uid)
     if space is None:
         return
     snapshot_leaves = [snapshot.leaves for snapshot in space.snapshots.values()]
+    # The undo window retains the leaves that each rollback or truncation replaced, keyed by the LVC of that change.
     for leaves in (space.table.leaves, *snapshot_leaves, *space.window.retained.values()):
         page_version, content = _read_page(space.heap, leaves, page)
         if page_version == version and page >> 8 in leaves:
@@ -58,6 +62,8 @@ def _undo_page(registry: Registry, space: SpaceState, page: int, version: int) -
     page_version, content = _read_page(space.heap, space.table.leaves, page)
     lvc = space.lvc
     while page_version != version:
+        # The space or its oldest undo records may have been removed during a yield. While the space is registered,
+        # `window` is the same object as `space.window`.
         window = registry.undo_book.windows.get(space.uid)
         if registry.by_uid.get(space.uid) is not space or window is None or lvc < max(window.first_lvc, version):
             return

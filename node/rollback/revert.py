@@ -69,8 +69,8 @@ class Reverter:
     In all methods, `undo_key` is the log position under which the rollback's own undo record is stored.
     """
 
-    def __init__(self, book: UndoBook, events: EventBook, limits: StateLimits) -> None:
-        self.book = book
+    def __init__(self, undo_book: UndoBook, events: EventBook, limits: StateLimits) -> None:
+        self.undo_book = undo_book
         self.events = events
         self.limits = limits
 
@@ -199,7 +199,7 @@ class Reverter:
         space.state = "rolling_back"
         restored_state = PastState.of(space, space.table.freeze())
         try:
-            for _ in undo_to_version(restored_state, self.book, space, lvc):
+            for _ in undo_to_version(restored_state, self.undo_book, space, lvc):
                 yield None
         except Repairable:
             space.state = "active"  # the rollback is retried after the repair
@@ -276,15 +276,15 @@ class Reverter:
         space.epoch = epoch or space.epoch + 1
         space.log_seq += 1
 
-        author = AUTHOR.pack(self.book.author) if self.book.author else b""
+        author = AUTHOR.pack(self.undo_book.author) if self.undo_book.author else b""
         header = RECORD_HEADER.pack(
             ROLLBACK, AUTHORED if author else 0, len(author), 0, RECORD_VERSION, 0, space.uid, space.lvc, space.epoch,
             entry.index, entry.wall_ms, space.log_seq, size_before, space.size, pages_before, *previous.context,
         )  # fmt: skip
         record = header + author + ROLLED_BACK.pack(from_lvc, to_lvc, target_id, previous.snapshot.id, pages_reverted)
         space.window.retain(space.lvc, old_leaves)
-        self.book.log_retained_pages(space.uid, space.lvc, space.heap, old_leaves, range(size_before), entry.level)
-        self.book.append(
+        self.undo_book.log_retained_pages(space.uid, space.lvc, space.heap, old_leaves, range(size_before), entry.level)
+        self.undo_book.append(
             space.window,
             key=undo_key,
             record=record,

@@ -85,7 +85,7 @@ class PastState:
         return cls(Table(space.heap, leaves), space.size, space.pages, space.context())
 
 
-def undo_to_version(state: PastState, book: UndoBook, space: SpaceState, to_lvc: int) -> Iterator[None]:
+def undo_to_version(state: PastState, undo_book: UndoBook, space: SpaceState, to_lvc: int) -> Iterator[None]:
     """Turns `state`, a copy of the current state of `space`, into version `to_lvc`.
 
     Verifies that `log_seq` descends without a gap, and that each range contains what its transaction wrote. Raises
@@ -101,20 +101,20 @@ def undo_to_version(state: PastState, book: UndoBook, space: SpaceState, to_lvc:
     while lvc > to_lvc:
         if lvc != from_lvc:
             yield
-        yield from book.read_ahead(window, lvc)
+        yield from undo_book.read_ahead(window, lvc)
         if lvc - to_lvc <= FEW_RECORDS:
-            raw = book.read_raw(window, lvc)
+            raw = undo_book.read_raw(window, lvc)
             oldest_record_start = 0
             record = decode_record(raw)
-            seq_stop = _check_link(record.head, window.uid, lvc, seq_stop)
+            seq_stop = _check_record_sequence(record.head, window.uid, lvc, seq_stop)
             yield from undo_record(state.table, record, window)
             lvc -= 1
             continue
 
         # Read a batch of records, and undo each sequence of small records in one step.
-        raw, starts = book.read_batch(window, lvc, to_lvc)
+        raw, starts = undo_book.read_batch(window, lvc, to_lvc)
         headers = rows_at(raw, starts, HEADER_DTYPE)
-        seq_stop = _check_chain(headers, window.uid, lvc, seq_stop)
+        seq_stop = _check_batch_sequence(headers, window.uid, lvc, seq_stop)
         is_small = (headers["kind"] == TX) & (headers["ranges"] == 1) & (headers["pages"] == 1)
         is_small &= headers["flags"] & KEEPS_TAIL == 0
         if window.retained:
@@ -140,8 +140,8 @@ def undo_to_version(state: PastState, book: UndoBook, space: SpaceState, to_lvc:
         state.context = Context(*header[HEADER_CONTEXT_INDEX:])
 
 
-def _check_link(header: UndoHeader, uid: int, lvc: int, seq_stop: int | None) -> int:
-    """Like `_check_chain`, for one record."""
+def _check_record_sequence(header: UndoHeader, uid: int, lvc: int, seq_stop: int | None) -> int:
+    """Like `_check_batch_sequence`, for one record."""
     if (header.uid, header.lvc) != (uid, lvc):
         raise LocalCorruption(f"expected the undo record of LVC {lvc} of uid {uid}, found {header}")
     if seq_stop not in (None, header.seq_stop):
@@ -149,7 +149,7 @@ def _check_link(header: UndoHeader, uid: int, lvc: int, seq_stop: int | None) ->
     return header.seq
 
 
-def _check_chain(headers: Rows, uid: int, newest_lvc: int, seq_stop: int | None) -> int:
+def _check_batch_sequence(headers: Rows, uid: int, newest_lvc: int, seq_stop: int | None) -> int:
     """Checks that the records belong to the space, descend from `newest_lvc`, and leave no gap in `log_seq`.
 
     `seq_stop` is the first `log_seq` of the next newer record, or None if there is none. Returns the first `log_seq` of

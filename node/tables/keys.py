@@ -7,7 +7,7 @@ Invariants:
 - The index of a commit is above that of every earlier commit, and at least that of its log entry. `cas` can therefore
   distinguish two commits within one entry.
 - The index of a key or prefix never decreases. A deleted key therefore leaves a tombstone, which is a row without a
-  value. When there are too many, those older than the change log are removed, and `KvMeta.forgotten` serves as their
+  value. When there are too many, those older than the change log are removed, and `KvMeta.pruned_index` serves as their
   index.
 
 The bounded change log holds the previous row of each change, so that a prefix can be rolled back. `KvMeta.chain` is a
@@ -59,7 +59,7 @@ class KvMeta(NamedTuple):
     """The counters and the digest of the store, by which nodes compare their states."""
 
     newest: int = 1  # index of the newest change
-    forgotten: int = 1  # tombstones up to this index may have been removed
+    pruned_index: int = 1  # tombstones up to this index may have been removed
     log_seq: int = 0  # total number of changes so far
     chain: bytes = b""  # running digest of all changes
 
@@ -75,7 +75,7 @@ class KvBook:
         self.log: deque[KvChange] = deque()  # the newest has the number `meta.log_seq`
         self.log_bytes = 0
         self.listener: Callable[[Collection[str]], None] | None = None  # gets the changed keys; must not raise
-        self._order: list[str] = []  # the keys of `rows`, ascending
+        self._sorted_keys: list[str] = []  # the keys of `rows`, ascending
         self._uncommitted: dict[str, KvRow | None] = {}  # key changed since the last commit -> its previous row
         self._prefix_indexes: dict[str, int] = {}  # the cache of `index_below`
         self.table = Rows[str, KvRow](lambda key: self.rows.get(key), lambda: self.rows)
@@ -90,22 +90,22 @@ class KvBook:
         row = self.rows.get(key)
         return None if row is None or row.value is None else row
 
-    def span(self, prefix: str) -> tuple[int, int]:
+    def prefix_bounds(self, prefix: str) -> tuple[int, int]:
         """Returns the start and stop of a prefix in the sorted list of keys, which includes tombstones."""
-        order = self._order
-        first = bisect_left(order, prefix)
-        return first, bisect_left(order, True, first, key=lambda key: not key.startswith(prefix))
+        sorted_keys = self._sorted_keys
+        first = bisect_left(sorted_keys, prefix)
+        return first, bisect_left(sorted_keys, True, first, key=lambda key: not key.startswith(prefix))
 
     def below(self, prefix: str, start: str = "") -> Iterator[tuple[str, KvRow]]:
         """Yields the rows with a prefix in key order, beginning at `start` and including tombstones."""
         rows = self.rows
-        first, end = self.span(prefix)
-        return ((key, rows[key]) for key in self._order[bisect_left(self._order, start, first, end) : end])
+        first, end = self.prefix_bounds(prefix)
+        return ((key, rows[key]) for key in self._sorted_keys[bisect_left(self._sorted_keys, start, first, end) : end])
 
     def index_of(self, key: str) -> int:
         """Returns an index that increases when the key changes, and never decreases."""
         row = self.rows.get(key)
-        return self.meta.forgotten if row is None else row.modify_index
+        return self.meta.pruned_index if row is None else row.modify_index
 
     def index_below(self, prefix: str) -> int:
         """Returns an index that increases when any key with the prefix changes, and never decreases."""
@@ -116,7 +116,7 @@ class KvBook:
             newest_index = self._prefix_indexes[prefix] = max(
                 (row.modify_index for _, row in self.below(prefix)), default=1
             )
-        return max(newest_index, self.meta.forgotten)
+        return max(newest_index, self.meta.pruned_index)
 
     # ------------------------------------------------------------ changing
 
@@ -151,10 +151,10 @@ class KvBook:
             self.key_count -= 1
             self.bytes -= size_of(key, old_row)
         if row is None:
-            del self.rows[key], self._order[bisect_left(self._order, key)]
+            del self.rows[key], self._sorted_keys[bisect_left(self._sorted_keys, key)]
             return
         if old_row is None:
-            insort(self._order, key)
+            insort(self._sorted_keys, key)
         self.rows[key] = row
         if row.value is not None:
             self.key_count += 1
@@ -190,7 +190,7 @@ class KvBook:
         added_seqs = range(self.meta.log_seq + 1, seq + 1)
         evicted_seqs = range(oldest_seq, seq - len(self.log) + 1)
         self.log_table.changed.update(added_seqs, evicted_seqs)
-        self.meta = KvMeta(index, self.meta.forgotten, seq, hasher.digest(DIGEST_BYTES))
+        self.meta = KvMeta(index, self.meta.pruned_index, seq, hasher.digest(DIGEST_BYTES))
         self.table.changed.update(old_rows)
         if len(old_rows) > CHANGES_PER_SLICE:
             self._prefix_indexes.clear()
@@ -216,9 +216,9 @@ class KvBook:
         cutoff_index = (self.log[0].index if self.log else self.meta.newest) - 1
         pruned_keys = {key for key, row in self.rows.items() if row.value is None and row.modify_index <= cutoff_index}
         self.rows = {key: row for key, row in self.rows.items() if key not in pruned_keys}
-        self._order = [key for key in self._order if key not in pruned_keys]
+        self._sorted_keys = [key for key in self._sorted_keys if key not in pruned_keys]
         self.table.changed |= pruned_keys
-        self.meta = self.meta._replace(forgotten=cutoff_index)
+        self.meta = self.meta._replace(pruned_index=cutoff_index)
 
     # ------------------------------------------------------------ freezing and recovery
 
@@ -235,7 +235,7 @@ class KvBook:
         self.meta = meta
         self.rows = dict(rows)
         self.authors.rows = dict(authors)
-        self._order = sorted(self.rows)
+        self._sorted_keys = sorted(self.rows)
         row_sizes = [size_of(key, row) for key, row in self.rows.items() if row.value is not None]
         self.key_count = len(row_sizes)
         self.bytes = sum(row_sizes)
@@ -245,7 +245,7 @@ class KvBook:
     def advance_index(self, increment: int) -> None:
         """Advances the index after a recovery, so that no index is reused and every waiting client gets a response."""
         index = self.meta.newest + increment
-        self.meta = self.meta._replace(newest=index, forgotten=index)
+        self.meta = self.meta._replace(newest=index, pruned_index=index)
 
 
 def size_of(key: str, row: KvRow) -> int:

@@ -35,19 +35,19 @@ class LogTime(NamedTuple):
     """The position in the log that corresponds to the wall time `at_ms`, as lower and upper bounds.
 
     The key of an entry is its index << POSITION_BITS. Entries with a key below `first` had happened by that time, and
-    those from `stop` on had not. Events that raised the counter to at most `low` had happened, and those that raised it
-    above `high` had not. Between the bounds, the wall time of the entry or event decides.
+    those from `stop` on had not. Events that raised the counter to at most `counter_min` had happened, and those that
+    raised it above `counter_max` had not. Between the bounds, the wall time of the entry or event decides.
     """
 
     at_ms: int
     first: int = FAR_FUTURE
     stop: int = FAR_FUTURE
-    low: int = FAR_FUTURE
-    high: int = FAR_FUTURE
+    counter_min: int = FAR_FUTURE
+    counter_max: int = FAR_FUTURE
 
     def has_event_happened(self, counter: int, at_ms: int) -> bool:
         """Returns whether the event that raised the counter to this value, at wall time `at_ms`, had happened."""
-        return counter <= self.low or (counter <= self.high and at_ms <= self.at_ms)
+        return counter <= self.counter_min or (counter <= self.counter_max and at_ms <= self.at_ms)
 
     def has_entry_happened(self, index: int, at_ms: int) -> bool:
         """Returns whether the log entry `index`, written at wall time `at_ms`, had happened."""
@@ -64,7 +64,7 @@ class LogClock:
         self._indexes = array("Q")
         self._counters = array("Q")
         self._columns = (self._wall_times, self._indexes, self._counters)
-        self._setback_rows: list[int] = []  # rows at which the clock was set back
+        self._backward_jump_rows: list[int] = []  # rows at which the clock was set back
         self._is_persistent = False  # below level DELETION_HISTORY, a node has only the rows since it started
         self._first_chunk = 0  # number of the oldest retained chunk
         self.table = Rows[int, msgspec.Raw](self._encode_chunk, self._chunk_numbers)
@@ -86,7 +86,7 @@ class LogClock:
             if wall_ms // SECOND_MS == wall_times[-1] // SECOND_MS:
                 wall_ms = wall_times[-1]
             else:
-                self._setback_rows.append(len(wall_times))
+                self._backward_jump_rows.append(len(wall_times))
         wall_times.append(wall_ms)
         self._indexes.append(index)
         self._counters.append(counter)
@@ -95,7 +95,9 @@ class LogClock:
         if len(wall_times) > ROWS_MAX:
             for column in self._columns:
                 del column[:ROWS_PER_CHUNK]
-            self._setback_rows = [row - ROWS_PER_CHUNK for row in self._setback_rows if row > ROWS_PER_CHUNK]
+            self._backward_jump_rows = [
+                row - ROWS_PER_CHUNK for row in self._backward_jump_rows if row > ROWS_PER_CHUNK
+            ]
             self.table.changed.add(self._first_chunk)
             self._first_chunk += 1
 
@@ -121,9 +123,9 @@ class LogClock:
         wall_times = self._wall_times
         stop = len(self._wall_times)
         if not stop:
-            return LogTime(at_ms, first=0, low=0)
+            return LogTime(at_ms, first=0, counter_min=0)
         # Find the newest run of ascending times that begins no later than `at_ms`.
-        for start in (*reversed(self._setback_rows), 0):
+        for start in (*reversed(self._backward_jump_rows), 0):
             if wall_times[start] <= at_ms:
                 break
             stop = start
@@ -133,11 +135,11 @@ class LogClock:
         next_key = self._indexes[next_row] << POSITION_BITS
         counter = self._counters[next_row]
         if not next_row:  # The time precedes all rows.
-            return LogTime(at_ms, first=0, stop=next_key, low=0, high=counter)
+            return LogTime(at_ms, first=0, stop=next_key, counter_min=0, counter_max=counter)
         # Entries without a row are in the same second as the preceding row. All have happened if that second is over.
         has_second_ended = (at_ms + 1) // SECOND_MS > wall_times[next_row - 1] // SECOND_MS
         first_uncertain_key = next_key if has_second_ended else (self._indexes[next_row - 1] + 1) << POSITION_BITS
-        return LogTime(at_ms, first=first_uncertain_key, stop=next_key, low=counter, high=counter)
+        return LogTime(at_ms, first=first_uncertain_key, stop=next_key, counter_min=counter, counter_max=counter)
 
     def position_after(self, index: int, at_ms: int) -> LogTime:
         """Returns the position immediately after the log entry `index`, whose wall time is `at_ms`."""
@@ -154,7 +156,7 @@ class LogClock:
         Only the row of the current entry is kept, so that all nodes have the same rows from now on.
         """
         self._is_persistent = True
-        self._setback_rows = []
+        self._backward_jump_rows = []
         for column in self._columns:
             del column[:-1]
         self.table.changed.add(self._first_chunk)
@@ -179,7 +181,7 @@ class LogClock:
             for column, rows in zip(self._columns, _decode(chunk), strict=True):
                 column.extend(rows)
         wall_times = self._wall_times
-        self._setback_rows = [row for row in range(1, len(wall_times)) if wall_times[row] < wall_times[row - 1]]
+        self._backward_jump_rows = [row for row in range(1, len(wall_times)) if wall_times[row] < wall_times[row - 1]]
 
 
 def format_wall_time(at_ms: int) -> str:

@@ -29,7 +29,7 @@ COVERED_KEYS_MAX: Final = 256  # The number of keys that one update can cover.
 COVERED_BYTES_MAX: Final = 256 << 10
 KEY_UPDATES_MAX: Final = 64  # The number of open updates that cover keys.
 
-Slices = Iterator[Result | None]
+ResultSlices = Iterator[Result | None]
 
 
 class KeyChanges:
@@ -39,10 +39,10 @@ class KeyChanges:
         self.registry = registry
         self.catalogue = catalogue
 
-    def apply(self, operation: KvOp, position: int) -> Slices:
+    def apply(self, operation: KvOp, position: int) -> ResultSlices:
         return self.run(operation.steps, operation.reason)
 
-    def run(self, steps: list[KvStep], reason: str | None) -> Slices:
+    def run(self, steps: list[KvStep], reason: str | None) -> ResultSlices:
         """Runs the steps atomically. The client's `reason` is included in the events of changed routes."""
         key_table = self.registry.kv
         entry = self.catalogue.moment
@@ -50,7 +50,7 @@ class KeyChanges:
         yield from run_steps(key_table, steps, entry.index, entry.wall_ms)
         emit_route_events(self.registry, entry, since_seq, reason)
 
-    def roll_back(self, operation: RollbackKvOp, position: int) -> Slices:
+    def roll_back(self, operation: RollbackKvOp, position: int) -> ResultSlices:
         """Rolls keys back, fences the spaces of the affected routes, and emits the events."""
         registry = self.registry
         entry = self.catalogue.moment
@@ -80,7 +80,7 @@ class KeyChanges:
             registry.counter += 1
             # This bulk operation ends no snapshot and rolls nothing back. It only assigns the epoch.
             fence = BulkEnd(
-                to=(), back=False, prefix=prefix, fence=registry.counter, **self.catalogue.next_bulk_fields()
+                to=(), is_rollback=False, prefix=prefix, fence=registry.counter, **self.catalogue.next_bulk_fields()
             )
             registry.add_bulk(fence)
 

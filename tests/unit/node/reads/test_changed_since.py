@@ -32,8 +32,8 @@ from lastgood_server.node.reads import changed_since as sinces
 from lastgood_server.node.reads.long_reads import run_to_completion
 from lastgood_server.node.rollback.catch_up import resolved
 from lastgood_server.node.rollback.count import changes_since
-from lastgood_server.node.rollback.many_spaces import at_bulk_snapshot
-from lastgood_server.node.rollback.planning import TOO_LATE
+from lastgood_server.node.rollback.many_spaces import copy_at_bulk_snapshot
+from lastgood_server.node.rollback.planning import PREPARATION_OUTDATED
 from lastgood_server.node.snapshots.take import ROLLBACK_PREPARATION_MS_MAX
 from tests.tiers import slow_after
 from tests.unit.node.durable import DurableNode, everything
@@ -85,7 +85,10 @@ class World:
         take, small, packed = machine.registry.bulk.snapshot_at_index(snapshot_index), [], []
         for name in [*since.changed, *(name for name, _, _ in since.undated_spaces)]:
             space = machine.registry.by_name[name]
-            text, base = was[name.removesuffix(" (deleted)")], at_bulk_snapshot(machine.registry, space, take.seq).lvc
+            text, base = (
+                was[name.removesuffix(" (deleted)")],
+                copy_at_bulk_snapshot(machine.registry, space, take.seq).lvc,
+            )
             writes = [(0, memoryview(text))] if text else []
             if self.rng.random() < 0.2:
                 rig.one(StagePart("large", 0, writes))
@@ -314,7 +317,7 @@ def test_unused_prepared_states_expire(tmp_path) -> None:
     again.apply(Tick(), now_ms=3_000 + ROLLBACK_PREPARATION_MS_MAX)
     assert not (registry.bulk.replacements or registry.bulk.replacement_counts or registry.bulk.replacement_bytes)
     (late,) = again.apply(RollbackSpacesOp("then", "a", then=PastMoment(taken.index, 9, 1_500)), now_ms=2_000_000)
-    assert late == TOO_LATE and again.machine.read("a1", 0, None).data == b"bad!"
+    assert late == PREPARATION_OUTDATED and again.machine.read("a1", 0, None).data == b"bad!"
 
 
 @pytest.mark.parametrize("entries", [0, 2, 9])

@@ -6,7 +6,7 @@ from lastgood_server.node.tables.bulk import BulkBook, BulkSnapshot
 
 
 def test_oldest_bulk_snapshots_are_pruned_when_too_many_are_materialized(monkeypatch):
-    monkeypatch.setattr(bulk, "TAKEN_MAX", 100)
+    monkeypatch.setattr(bulk, "MATERIALIZED_SNAPSHOTS_MAX", 100)
     book = BulkBook()
     for seq in range(1, 11):
         pin = "kept" if seq == 2 else None
