@@ -95,38 +95,38 @@ class RunLengthMap:
 class RecentEntries:
     """Caches a contiguous range of entries at the end of the log. The oldest entries are evicted first."""
 
-    __slots__ = ("bytes_max", "entries", "first", "nbytes")
+    __slots__ = ("bytes_max", "entries", "first_index", "nbytes")
 
     def __init__(self, bytes_max: int) -> None:
         self.bytes_max = bytes_max
         self.entries: dict[int, Entry] = {}
-        self.first = 0  # the lowest cached index; meaningless while the cache is empty
+        self.first_index = 0  # meaningless while the cache is empty
         self.nbytes = 0
 
     def add(self, entry: Entry) -> None:
         command, index, _ = entry
         if not self.entries:
-            self.first = index
+            self.first_index = index
         self.entries[index] = entry
         self.nbytes += len(command) + ENTRY_OVERHEAD_BYTES
 
     def truncate_from(self, index: int, last_index: int) -> None:
-        for truncated_index in range(max(index, self.first), last_index + 1):
+        for truncated_index in range(max(index, self.first_index), last_index + 1):
             self._remove(truncated_index)
 
-    def evict(self, stop: int) -> None:
-        """Evicts entries below the index `stop` until the cache fits in `bytes_max`. The last entry always stays.
+    def shrink_to_fit(self, below_index: int) -> None:
+        """Evicts entries before `below_index` until the cache fits in `bytes_max`. The last entry always stays.
 
-        All entries below `stop` must be in their files, because evicted entries are read from there.
+        All entries before `below_index` must be in their files, because evicted entries are read from there.
         """
-        while self.nbytes > self.bytes_max and self.first < stop and len(self.entries) > 1:
-            self._remove(self.first)
-            self.first += 1
+        while self.nbytes > self.bytes_max and self.first_index < below_index and len(self.entries) > 1:
+            self._remove(self.first_index)
+            self.first_index += 1
 
     def forget_below(self, index: int) -> None:
-        while self.entries and self.first < index:
-            self._remove(self.first)
-            self.first += 1
+        while self.entries and self.first_index < index:
+            self._remove(self.first_index)
+            self.first_index += 1
 
     def clear(self) -> None:
         self.entries.clear()

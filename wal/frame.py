@@ -3,7 +3,7 @@
 A frame consists of a 32-byte header and a payload. The header's checksum is seeded with its segment's random *salt*, so
 neither stale frames in a recycled file nor client data that resembles a frame are mistaken for frames of this segment.
 
-In the journal, the `synced` field is the highest sequence number that was known to be durable when the frame was
+In the journal, the `durable_seq` field is the highest sequence number that was known to be durable when the frame was
 created. Recovery uses it to distinguish an incomplete write, which was never acknowledged, from the corruption of
 acknowledged records.
 """
@@ -21,30 +21,30 @@ from lastgood_server.wal.disk import Buffer
 
 FRAME_VERSION: Final = 1
 MAGIC: Final = b"LF"
-HEADER: Final = Struct(">2sBBIQQI")  # magic version kind payload_bytes seq synced payload_crc
+HEADER: Final = Struct(">2sBBIQQI")  # magic version kind payload_bytes seq durable_seq payload_crc
 HEADER_CRC: Final = Struct(">I")
 TERM_COUNT: Final = Struct(">H")  # the number of TERM_START rows that follow
 TERM_START: Final = Struct(">QQ")  # the index of a term's first entry, and the term
 FRAME_HEADER_BYTES: Final = HEADER.size + HEADER_CRC.size
-_HEADER_CHECK_FIELDS: Final = Struct(">4xI8xQII")  # extracts payload_bytes, synced, payload_crc and header_crc
-invariant(FRAME_HEADER_BYTES == 32, "docs/internals/format.md, table frame", size=FRAME_HEADER_BYTES)
+_HEADER_CHECK_FIELDS: Final = Struct(">4xI8xQII")  # extracts payload_bytes, durable_seq, payload_crc and header_crc
+invariant(FRAME_HEADER_BYTES == 32, "the frame header must match docs/internals/format.md", size=FRAME_HEADER_BYTES)
 
 PAYLOAD_BYTES_MAX: Final = 1 << 30
 
 # The layouts of the journal's payloads (see `RecordKind`).
-INDEX_TERM: Final = Struct(">QQ")  # the index and term of an ENTRY, or the base and segment id of a COMPACT
-INDEX: Final = Struct(">Q")  # the index of a TRUNCATE or MARK, or the term of a VOTE
-COUNT: Final = Struct(">I")  # the entry count of a RESET
+U64_PAIR: Final = Struct(">QQ")  # the index and term of an ENTRY, or the base and segment id of a COMPACT
+U64: Final = Struct(">Q")  # the index of a TRUNCATE or COMMIT_INDEX, or the term of a VOTE
+U32: Final = Struct(">I")  # the entry count of a RESET
 
 SEGMENT_MAGIC: Final = b"LGSG"
 SEGMENT_VERSION: Final = 2
-OWNER_BYTES: Final = 16
-NO_OWNER: Final = bytes(OWNER_BYTES)
-# magic version purpose flags segment_id salt first_seq oldest_segment term base last_index last_term nbytes owner
-# vote_bytes
+INCARNATION_BYTES: Final = 16
+NO_OWNER: Final = bytes(INCARNATION_BYTES)
+# magic version purpose flags segment_id salt first_seq oldest_segment_id term base last_index last_term nbytes
+# incarnation vote_bytes
 SEGMENT: Final = Struct(">4sHBBQQQQQQQQQ16sH")
 SEGMENT_HEADER_BYTES: Final = 4096
-invariant(SEGMENT.size == 98, "docs/internals/format.md, table segment", size=SEGMENT.size)
+invariant(SEGMENT.size == 98, "the segment header must match docs/internals/format.md", size=SEGMENT.size)
 
 RECYCLED: Final = 1  # flag of a segment whose file held an older segment
 
@@ -57,7 +57,7 @@ class RecordKind(IntEnum):
     TRUNCATE = 3  # index u64: deletes the entries from this index on
     COMPACT = 4  # base u64, segment id u64: a checkpoint covers entries below base, and earlier segments are deleted
     RESET = 5  # count u32: the next `count` entries replace the log; ignored unless all of them were written
-    MARK = 6  # index u64: records the commit index
+    COMMIT_INDEX = 6  # index u64
     UNDO = 7  # a record of the undo log
 
 
@@ -74,15 +74,15 @@ class FrameHeader(NamedTuple):
     kind: int
     payload_bytes: int
     seq: int
-    synced: int  # in the journal, the highest durable sequence number; in the undo log, an `UndoPayloadKind`
+    durable_seq: int  # in the journal, the highest durable sequence number; in the undo log, an `UndoPayloadKind`
     payload_crc: int
 
 
 class SegmentHeader(NamedTuple):
     """A segment's header, with the state of the log at its start. The Raft fields are 0 in undo segments.
 
-    `nbytes` is the length of the file at creation; a journal file never shrinks. `owner` is the *incarnation* (random
-    ID) of the data directory, or zeros if unknown, which lets a node reject another node's files. `terms` lists the
+    `nbytes` is the length of the file at creation; a journal file never shrinks. `incarnation` is the random
+    ID of the data directory, or zeros if unknown, which lets a node reject another node's files. `terms` lists the
     newest terms as (first index, term), even if those entries have been compacted.
     """
 
@@ -91,20 +91,20 @@ class SegmentHeader(NamedTuple):
     segment_id: int
     salt: int
     first_seq: int
-    oldest_segment: int  # the id of the oldest segment that the journal still needs
+    oldest_segment_id: int  # the oldest segment that the journal still needs
     term: int
     base: int  # a checkpoint covers the entries below this index
     last_index: int
     last_term: int
     vote: str | None
     nbytes: int = 0
-    owner: bytes = NO_OWNER
+    incarnation: bytes = NO_OWNER
     terms: tuple[tuple[int, int], ...] = ()
 
 
-def pack_frame_header(kind: int, payload_bytes: int, seq: int, synced: int, payload_crc: int, salt: int) -> bytes:
+def pack_frame_header(kind: int, payload_bytes: int, seq: int, durable_seq: int, payload_crc: int, salt: int) -> bytes:
     """Encodes the 32-byte header of a frame."""
-    header = HEADER.pack(MAGIC, FRAME_VERSION, kind, payload_bytes, seq, synced, payload_crc)
+    header = HEADER.pack(MAGIC, FRAME_VERSION, kind, payload_bytes, seq, durable_seq, payload_crc)
     return header + HEADER_CRC.pack(crc32(header, salt))
 
 
@@ -112,13 +112,13 @@ def unpack_frame_header(buffer: Buffer, offset: int, salt: int) -> FrameHeader |
     """Decodes the frame header at `offset`. Returns None if it is incomplete, corrupt or from another segment."""
     if offset + FRAME_HEADER_BYTES > len(buffer):
         return None
-    magic, version, kind, payload_bytes, seq, synced, payload_crc = HEADER.unpack_from(buffer, offset)
+    magic, version, kind, payload_bytes, seq, durable_seq, payload_crc = HEADER.unpack_from(buffer, offset)
     if magic != MAGIC or version != FRAME_VERSION or payload_bytes > PAYLOAD_BYTES_MAX:
         return None
     (stored_crc,) = HEADER_CRC.unpack_from(buffer, offset + HEADER.size)
     if stored_crc != crc32(memoryview(buffer)[offset : offset + HEADER.size], salt):
         return None
-    return FrameHeader(kind, payload_bytes, seq, synced, payload_crc)
+    return FrameHeader(kind, payload_bytes, seq, durable_seq, payload_crc)
 
 
 def read_payload(
@@ -138,7 +138,7 @@ def read_payload(
     actual_crc = crc32(payload)
     if len(payload) != header.payload_bytes or actual_crc != header.payload_crc:
         raise Corrupt(
-            path, file_offset, f"payload crc {header.payload_crc:08x}", f"{actual_crc:08x} of {len(payload)} bytes"
+            path, file_offset, f"payload crc {header.payload_crc:08x}", f"{actual_crc:08x} for {len(payload)} bytes"
         )
     return header, payload
 
@@ -146,20 +146,20 @@ def read_payload(
 def read_intact_frames(buffer: memoryview, salt: int) -> tuple[list[tuple[int, memoryview]], int]:
     """Decodes frames up to the first incomplete or corrupt one, three times as fast as `read_payload`.
 
-    Returns (`synced`, payload) for each intact frame, and the offset at which decoding stopped.
+    Returns (the `durable_seq` field, payload) for each intact frame, and the offset at which decoding stopped.
     """
     frames = []
     offset = 0
     last_header_offset = len(buffer) - FRAME_HEADER_BYTES
     while offset <= last_header_offset:
-        payload_bytes, synced, payload_crc, header_crc = _HEADER_CHECK_FIELDS.unpack_from(buffer, offset)
+        payload_bytes, durable_seq, payload_crc, header_crc = _HEADER_CHECK_FIELDS.unpack_from(buffer, offset)
         payload_start = offset + FRAME_HEADER_BYTES
         payload = buffer[payload_start : payload_start + payload_bytes]
         if header_crc != crc32(buffer[offset : offset + HEADER.size], salt):
             break
         if len(payload) != payload_bytes or payload_crc != crc32(payload):
             break
-        frames.append((synced, payload))
+        frames.append((durable_seq, payload))
         offset = payload_start + payload_bytes
     return frames, offset
 
@@ -169,7 +169,8 @@ def pack_segment_header(header: SegmentHeader) -> bytes:
     vote = (header.vote or "").encode()
     leading_fields = header[:10]  # from `purpose` to `last_term`
     fields = (
-        SEGMENT.pack(SEGMENT_MAGIC, SEGMENT_VERSION, *leading_fields, header.nbytes, header.owner, len(vote)) + vote
+        SEGMENT.pack(SEGMENT_MAGIC, SEGMENT_VERSION, *leading_fields, header.nbytes, header.incarnation, len(vote))
+        + vote
     )
     fields += TERM_COUNT.pack(len(header.terms)) + b"".join(TERM_START.pack(*row) for row in header.terms)
     invariant(
@@ -187,7 +188,7 @@ def unpack_segment_header(buffer: Buffer, path: str, purpose: Purpose) -> Segmen
     if len(buffer) < SEGMENT_HEADER_BYTES:
         raise Corrupt(path, 0, f"a segment header of {SEGMENT_HEADER_BYTES} bytes", f"{len(buffer)} bytes")
     view = memoryview(buffer)
-    magic, version, *fields, nbytes, owner, vote_bytes = SEGMENT.unpack_from(view)
+    magic, version, *fields, nbytes, incarnation, vote_bytes = SEGMENT.unpack_from(view)
     if magic != SEGMENT_MAGIC or version != SEGMENT_VERSION:
         raise Corrupt(path, 0, f"{SEGMENT_MAGIC!r} version {SEGMENT_VERSION}", f"{magic!r} version {version}")
     (stored_crc,) = HEADER_CRC.unpack_from(view, SEGMENT_HEADER_BYTES - 4)
@@ -203,4 +204,4 @@ def unpack_segment_header(buffer: Buffer, path: str, purpose: Purpose) -> Segmen
     terms_start = vote_end + TERM_COUNT.size
     terms = tuple(TERM_START.iter_unpack(view[terms_start : terms_start + term_count * TERM_START.size]))
     leading_fields = (actual_purpose, flags, segment_id, salt, first_seq, oldest_id, term, base, last_index, last_term)
-    return SegmentHeader(*leading_fields, vote or None, nbytes, owner, terms)
+    return SegmentHeader(*leading_fields, vote or None, nbytes, incarnation, terms)

@@ -28,14 +28,14 @@ class SegmentWrite(msgspec.Struct):
 
 
 class SyncBatch(msgspec.Struct):
-    """The work for one sync: make all records up to `lsn` durable, and then remove the `dropped` segments."""
+    """The work for one sync: make all records up to `lsn` durable, and then remove the `dropped_segments`."""
 
-    number: int
-    lsn: int
-    seq: int  # the sequence number of the last frame
+    number: int  # counts batches since the journal was opened
+    lsn: int  # the last record's log sequence number, for which callers wait; restarts at 0 when the journal is opened
+    seq: int  # the last frame's stored sequence number, which continues across restarts
     nbytes: int
     writes: list[SegmentWrite]
-    dropped: list[Segment]
+    dropped_segments: list[Segment]
 
 
 INLINE_WRITE_BYTES_MAX: Final = 256 * 1024
@@ -55,22 +55,24 @@ class GroupSync:
         self._require_next_batch(batch)
         try:
             self._write_and_sync(batch.writes)
-            for segment in batch.dropped:
+            for segment in batch.dropped_segments:
                 self.directory.drop(segment.segment_id)
             self.directory.prepare_spare()
         except OSError as error:
             raise self._record_failure(batch, error) from error
         self.batches_synced = batch.number
 
-    def write(self, batch: SyncBatch) -> File | None:
+    def try_write_inline(self, batch: SyncBatch) -> File | None:
         """Writes a small batch that needs just one fdatasync, and returns the file to sync before `finish_write`.
 
-        Returns None if `sync` must do the work, which is always so for simulated files. Raises FailStop if the disk
-        fails.
+        Returns None if `sync` must do the work, which is always so for simulated files (whose `fileno` is -1).
+        Raises FailStop if the disk fails.
         """
         write = batch.writes[0]
         file = write.segment.file
-        is_small_append = len(batch.writes) == 1 and not batch.dropped and batch.nbytes <= INLINE_WRITE_BYTES_MAX
+        is_small_append = (
+            len(batch.writes) == 1 and not batch.dropped_segments and batch.nbytes <= INLINE_WRITE_BYTES_MAX
+        )
         if not is_small_append or file is None or file.fileno() < 0 or not self.directory.is_spare_prepared:
             return None
         self._require_next_batch(batch)
@@ -81,7 +83,7 @@ class GroupSync:
         return file
 
     def finish_write(self, batch: SyncBatch, fdatasync: Callable[[], None]) -> None:
-        """Completes a `write`. `fdatasync` runs or awaits the file's sync; its OSError is converted to FailStop."""
+        """Completes an inline write. `fdatasync` blocks until the file is synced; its OSError becomes FailStop."""
         try:
             fdatasync()
         except OSError as error:

@@ -27,12 +27,12 @@ from lastgood_server.wal.checks import FailStop, InvariantViolation, invariant
 from lastgood_server.wal.disk import Buffer, Disk, File
 from lastgood_server.wal.entry_index import Entry, RecentEntries, RunLengthMap, Segment
 from lastgood_server.wal.frame import (
-    COUNT,
     FRAME_HEADER_BYTES,
-    INDEX,
-    INDEX_TERM,
     NO_OWNER,
     SEGMENT_HEADER_BYTES,
+    U32,
+    U64,
+    U64_PAIR,
     Purpose,
     RecordKind,
     SegmentHeader,
@@ -43,7 +43,7 @@ from lastgood_server.wal.group_sync import GroupSync, SegmentWrite, SyncBatch
 from lastgood_server.wal.journal_recovery import RecoveryReport, recover_journal
 from lastgood_server.wal.segments import SegmentDirectory
 
-ENTRY_FRAME_BYTES: Final = FRAME_HEADER_BYTES + INDEX_TERM.size  # the size of an entry's frame without its command
+ENTRY_FRAME_BYTES: Final = FRAME_HEADER_BYTES + U64_PAIR.size  # the size of an entry's frame without its command
 TERMS_KEPT: Final = 64  # terms remembered from compacted entries, to match the log of a follower that is far behind
 READ_BYTES_MAX: Final = 1 << 20  # the limit for one read of entries from a segment
 
@@ -94,7 +94,7 @@ class RaftJournal:
         self.term = 0
         self.vote: str | None = None
         self.committed = 0  # the commit index
-        self._committed_recorded = 0  # the commit index last appended as a record, which may not be durable yet
+        self._recorded_commit_index = 0  # its record may not be durable yet
         self.lsn = 0  # the log sequence number of the newest record
         self.durable_lsn = 0
         self.recovered = RecoveryReport(0, 0, 0, None)
@@ -115,13 +115,15 @@ class RaftJournal:
         self._last_read_entry: Entry | None = None  # caches the last entry that `entry` read from disk
 
     @classmethod
-    def open(cls, disk: Disk, directory: str, config: JournalConfig, owner: bytes = NO_OWNER) -> RaftJournal:
+    def open(cls, disk: Disk, directory: str, config: JournalConfig, incarnation: bytes = NO_OWNER) -> RaftJournal:
         """Opens or creates the journal, discards a torn tail, and makes all other records durable.
 
-        `owner` is the data directory's random ID. Raises Corrupt if a segment belongs to another data directory or
+        `incarnation` is the data directory's random ID. Raises Corrupt if a segment belongs to another directory or
         a durable record is invalid.
         """
-        segment_directory = SegmentDirectory(disk, directory, Purpose.JOURNAL, config.effective_segment_bytes, owner)
+        segment_directory = SegmentDirectory(
+            disk, directory, Purpose.JOURNAL, config.effective_segment_bytes, incarnation
+        )
         journal = recover_journal(lambda: cls(segment_directory, config), segment_directory)
         if not journal.segments:
             segment_directory.prepare_spare(config.effective_segment_bytes)
@@ -180,7 +182,7 @@ class RaftJournal:
             else:
                 segment = self._segment_of(index)
                 # Entries in memory may not be written yet.
-                disk_stop = min(stop, segment.stop_index, self.recent.first if self.recent.entries else stop)
+                disk_stop = min(stop, segment.stop_index, self.recent.first_index if self.recent.entries else stop)
                 batch = self._read_entries(segment, index, disk_stop, remaining_bytes)
             for entry in batch:
                 command, _, _ = entry
@@ -238,9 +240,9 @@ class RaftJournal:
         for row in range(first_row, stop_row):
             offset = segment.offsets[row]
             _, payload = read_payload(raw, segment.path, offset, segment.salt, offset - start_offset)
-            index, term = INDEX_TERM.unpack_from(payload)
+            index, term = U64_PAIR.unpack_from(payload)
             invariant(index == segment.first_index + row, "an entry must be at its recorded offset", index=index)
-            entries.append((bytes(payload[INDEX_TERM.size :]), index, term))
+            entries.append((bytes(payload[U64_PAIR.size :]), index, term))
         return entries
 
     # ------------------------------------------------------------------ appending
@@ -257,7 +259,7 @@ class RaftJournal:
         active = self.segments[-1]
         if active.end + nbytes > active.capacity:
             active = self._rotate(nbytes)
-        prefix = INDEX_TERM.pack(index, term)
+        prefix = U64_PAIR.pack(index, term)
         self.seq += 1
         crc = crc32(command, crc32(prefix))
         header = pack_frame_header(
@@ -290,7 +292,7 @@ class RaftJournal:
                 old_term=self.term,
                 old_vote=self.vote,
             )
-        self._append_record(RecordKind.VOTE, INDEX.pack(term) + (vote or "").encode())
+        self._append_record(RecordKind.VOTE, U64.pack(term) + (vote or "").encode())
         self.term = term
         self.vote = vote
 
@@ -305,13 +307,13 @@ class RaftJournal:
     @property
     def has_unrecorded_commit(self) -> bool:
         """Whether the commit index has advanced since it was last recorded."""
-        return self.committed > self._committed_recorded
+        return self.committed > self._recorded_commit_index
 
     def record_commit(self) -> None:
         """Records the commit index, unless the segment is full. The record has no LSN, because nobody waits for it."""
-        if self.segments[-1].end + FRAME_HEADER_BYTES + INDEX.size <= self.segments[-1].capacity:
-            self._append_frame(RecordKind.MARK, INDEX.pack(self.committed))
-            self._committed_recorded = self.committed
+        if self.segments[-1].end + FRAME_HEADER_BYTES + U64.size <= self.segments[-1].capacity:
+            self._append_frame(RecordKind.COMMIT_INDEX, U64.pack(self.committed))
+            self._recorded_commit_index = self.committed
 
     def truncate_from(self, index: int) -> None:
         """Deletes the entries from `index` on. Raises FailStop if any is committed or covered by a checkpoint."""
@@ -324,7 +326,7 @@ class RaftJournal:
         invariant(
             index >= self.first_index, "a truncation must start within the log", index=index, first=self.first_index
         )
-        self._append_record(RecordKind.TRUNCATE, INDEX.pack(index))
+        self._append_record(RecordKind.TRUNCATE, U64.pack(index))
         self.forget_from(index)
 
     def forget_from(self, index: int) -> None:
@@ -347,7 +349,7 @@ class RaftJournal:
         invariant(
             index <= self.last_index, "a checkpoint must not be ahead of the log", index=index, last=self.last_index
         )
-        self._ensure_capacity(FRAME_HEADER_BYTES + INDEX_TERM.size)
+        self._ensure_capacity(FRAME_HEADER_BYTES + U64_PAIR.size)
         self.base = index
         self._record_compaction(self._droppable_segments(0))
 
@@ -356,12 +358,12 @@ class RaftJournal:
         previous_index = self._retained_from_index
         self._retained_from_index = index
         if previous_index not in (None, index) and self._droppable_segments(0):
-            self._ensure_capacity(FRAME_HEADER_BYTES + INDEX_TERM.size)
+            self._ensure_capacity(FRAME_HEADER_BYTES + U64_PAIR.size)
             self._record_compaction(self._droppable_segments(0))
 
     def _record_compaction(self, dropped_segments: list[Segment]) -> None:
         self._append_record(
-            RecordKind.COMPACT, INDEX_TERM.pack(self.base, self.segments[len(dropped_segments)].segment_id)
+            RecordKind.COMPACT, U64_PAIR.pack(self.base, self.segments[len(dropped_segments)].segment_id)
         )
         self._forget_segments(dropped_segments)
 
@@ -372,7 +374,7 @@ class RaftJournal:
         """
         if all(segment.segment_id != segment_id for segment in self.segments):
             return True
-        self._ensure_capacity(FRAME_HEADER_BYTES + INDEX_TERM.size)
+        self._ensure_capacity(FRAME_HEADER_BYTES + U64_PAIR.size)
         candidates = [segment for segment in self.segments[:-1] if segment.segment_id <= segment_id]
         all_checkpointed = all(not segment.offsets or segment.stop_index <= self.base for segment in candidates)
         if not candidates or candidates[-1].segment_id < segment_id or not all_checkpointed:
@@ -389,11 +391,11 @@ class RaftJournal:
         last_index = indexes[-1] if entries else 0
         if last_index < self.committed:
             raise FailStop("a reset would lose committed entries", last=last_index, committed=self.committed)
-        nbytes = FRAME_HEADER_BYTES + COUNT.size + sum(ENTRY_FRAME_BYTES + len(command) for command, _, _ in entries)
+        nbytes = FRAME_HEADER_BYTES + U32.size + sum(ENTRY_FRAME_BYTES + len(command) for command, _, _ in entries)
         self._ensure_capacity(nbytes)  # a reset must fit in one segment, so that recovery can discard a partial one
-        self._append_record(RecordKind.RESET, COUNT.pack(len(entries)))
+        self._append_record(RecordKind.RESET, U32.pack(len(entries)))
         self.clear_entries()
-        self.base = self.committed = self._committed_recorded = indexes[0] if entries else 0
+        self.base = self.committed = self._recorded_commit_index = indexes[0] if entries else 0
         for command, index, term in entries:
             self.append(command, index, term)
 
@@ -434,7 +436,7 @@ class RaftJournal:
             segment_id=segment_id,
             salt=salt,
             first_seq=self.seq + 1,
-            oldest_segment=oldest_segment_id,
+            oldest_segment_id=oldest_segment_id,
             term=self.term,
             base=self.base,
             last_index=self.last_index,
@@ -512,7 +514,7 @@ class RaftJournal:
         """Returns the pending records as a batch for `sync`, or None if there are none. It does no I/O or copying."""
         if not self._pending_bytes:
             return None
-        if self.committed > self._committed_recorded:
+        if self.committed > self._recorded_commit_index:
             self.record_commit()
         self._last_batch_number += 1
         batch = SyncBatch(
@@ -529,9 +531,9 @@ class RaftJournal:
         self._start_write(self.segments[-1], None)
         return batch
 
-    def on_disk_full(self, free_disk: Callable[[int], bool]) -> None:
+    def on_disk_full(self, try_free_disk_space: Callable[[int], bool]) -> None:
         """Sets the callback that frees space for a segment when the disk is full. It runs on the sync thread."""
-        self._directory.free_disk = free_disk
+        self._directory.try_free_disk_space = try_free_disk_space
 
     def sync(self, batch: SyncBatch) -> None:
         """Writes and syncs `batch` on a worker thread, one batch at a time. Raises FailStop if the disk fails."""
@@ -542,10 +544,10 @@ class RaftJournal:
 
         Returns None, without writing, if the batch requires `sync` instead. Raises FailStop if the disk fails.
         """
-        return self._group_sync.write(batch)
+        return self._group_sync.try_write_inline(batch)
 
     def finish_write(self, batch: SyncBatch, fdatasync: Callable[[], None]) -> None:
-        """Completes a `write`. `fdatasync` runs or awaits the file's sync; its OSError is converted to FailStop."""
+        """Completes an inline write. `fdatasync` blocks until the file is synced; its OSError becomes FailStop."""
         self._group_sync.finish_write(batch, fdatasync)
 
     def mark_durable(self, batch: SyncBatch) -> None:
@@ -558,9 +560,11 @@ class RaftJournal:
         recent = self.recent
         if recent.nbytes > recent.bytes_max:
             first_unsynced_index = self.last_index + 1
-            while first_unsynced_index > recent.first and self.lsn_of(first_unsynced_index - 1) > self.durable_lsn:
+            while (
+                first_unsynced_index > recent.first_index and self.lsn_of(first_unsynced_index - 1) > self.durable_lsn
+            ):
                 first_unsynced_index -= 1
-            recent.evict(first_unsynced_index)
+            recent.shrink_to_fit(first_unsynced_index)
 
     def sync_now(self) -> None:
         """Calls `flush`, `sync` and `mark_durable`, for callers that may block."""
@@ -579,7 +583,7 @@ class RaftJournal:
             if self._group_sync.failure is None:
                 self.sync_now()
                 if self.lsn:
-                    self._append_record(RecordKind.MARK, INDEX.pack(self.committed))
+                    self._append_record(RecordKind.COMMIT_INDEX, U64.pack(self.committed))
                     self.sync_now()
         finally:
             for segment in self.segments:

@@ -3,8 +3,8 @@
 Only the last segment may end in an incomplete write (a *torn tail*), which is erased. An invalid record anywhere else
 in the log is corruption. Every record that recovery accepts is durable by the time it returns.
 
-frame.py defines the records (`RecordKind`). Its layouts `INDEX` and `INDEX_TERM` serve for any one or two 64-bit
-integers. A journal's `base` is the log index below which a checkpoint covers all entries.
+frame.py defines the records (`RecordKind`). A journal's `base` is the log index below which a checkpoint covers all
+entries. A *reset* atomically replaces all entries after a snapshot transfer.
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ from typing import TYPE_CHECKING
 from lastgood_server.wal.checks import Corrupt, FailStop, invariant
 from lastgood_server.wal.disk import File
 from lastgood_server.wal.entry_index import Segment
-from lastgood_server.wal.frame import COUNT, FRAME_HEADER_BYTES, INDEX, INDEX_TERM, RecordKind, SegmentHeader
-from lastgood_server.wal.segments import ScannedFrame, SegmentDirectory, SegmentScan, TornTail, wipe
+from lastgood_server.wal.frame import FRAME_HEADER_BYTES, U32, U64, U64_PAIR, RecordKind, SegmentHeader
+from lastgood_server.wal.segments import ScannedFrame, SegmentDirectory, SegmentScan, TornTail, erase_from
 
 if TYPE_CHECKING:
     from lastgood_server.wal.journal import RaftJournal
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class RecoveryReport:
-    """Counts what was read when the journal was opened. `torn` is the incomplete write that was discarded, if any."""
+    """Counts what was read when the journal was opened. A torn tail, if there was one, has been discarded."""
 
     segments: int
     records: int
@@ -36,12 +36,12 @@ class RecoveryReport:
 
 
 class _RecordReplayer:
-    """Applies records to the journal's memory. A `RaftJournal.reset` is applied only once all its entries are read."""
+    """Applies records to the journal's memory. A reset is applied only once all its entries are read."""
 
     def __init__(self, journal: RaftJournal) -> None:
         self.journal = journal
-        self.oldest_segment = 0
-        self.records = 0
+        self.oldest_segment_id = 0
+        self.record_count = 0
         self.nbytes = 0
         self._reset_frame: ScannedFrame | None = None
         self._reset_entries: list[ScannedFrame] = []
@@ -57,7 +57,7 @@ class _RecordReplayer:
         Raises Corrupt on a mismatch, which means that the segment is an older copy or belongs to another node.
         """
         journal = self.journal
-        self.oldest_segment = max(self.oldest_segment, header.oldest_segment)
+        self.oldest_segment_id = max(self.oldest_segment_id, header.oldest_segment_id)
         if is_first:
             self._restore_from_header(header)
             return
@@ -83,7 +83,7 @@ class _RecordReplayer:
         journal.seq = header.first_seq - 1
 
     def apply(self, segment: Segment, frame: ScannedFrame) -> None:
-        self.records += 1
+        self.record_count += 1
         self.nbytes += FRAME_HEADER_BYTES + frame.header.payload_bytes
         try:
             self._apply(segment, frame)
@@ -97,7 +97,7 @@ class _RecordReplayer:
         if self._reset_frame is not None:
             self._collect_reset_entry(segment, frame)
         elif frame.header.kind == RecordKind.RESET:
-            (self._reset_entries_missing,) = COUNT.unpack(frame.payload)
+            (self._reset_entries_missing,) = U32.unpack(frame.payload)
             self._reset_frame = frame
             self._reset_entries = []
             self._apply_reset_if_complete(segment)
@@ -130,31 +130,33 @@ class _RecordReplayer:
             case RecordKind.ENTRY:
                 self._apply_entry(segment, frame)
             case RecordKind.VOTE:
-                (journal.term,) = INDEX.unpack_from(payload)
-                journal.vote = bytes(payload[INDEX.size :]).decode() or None
+                (journal.term,) = U64.unpack_from(payload)
+                journal.vote = bytes(payload[U64.size :]).decode() or None
             case RecordKind.TRUNCATE:
-                (index,) = INDEX.unpack(payload)
+                (index,) = U64.unpack(payload)
                 if not 0 < index <= journal.last_index + 1:
-                    raise Corrupt(segment.path, frame.offset, f"up to {journal.last_index}", f"a cut at {index}")
+                    raise Corrupt(
+                        segment.path, frame.offset, f"an index up to {journal.last_index}", f"a truncation at {index}"
+                    )
                 journal.forget_from(index)
                 # Releases before 0.4 may have truncated entries that were recorded as committed.
                 journal.committed = min(journal.committed, index - 1)
             case RecordKind.COMPACT:
-                journal.base, oldest_segment_id = INDEX_TERM.unpack(payload)
-                self.oldest_segment = max(self.oldest_segment, oldest_segment_id)
-            case RecordKind.MARK if payload:  # records the commit index
-                (journal.committed,) = INDEX.unpack(payload)
+                journal.base, oldest_segment_id = U64_PAIR.unpack(payload)
+                self.oldest_segment_id = max(self.oldest_segment_id, oldest_segment_id)
+            case RecordKind.COMMIT_INDEX if payload:
+                (journal.committed,) = U64.unpack(payload)
                 if journal.committed > journal.last_index:
-                    expected = f"up to {journal.last_index}"
-                    raise Corrupt(segment.path, frame.offset, expected, f"entry {journal.committed} as committed")
-            case RecordKind.MARK:  # releases before 0.4 wrote no commit index
+                    expected = f"an index up to {journal.last_index}"
+                    raise Corrupt(segment.path, frame.offset, expected, f"commit index {journal.committed}")
+            case RecordKind.COMMIT_INDEX:  # releases before 0.4 wrote no commit index
                 pass
             case unknown_kind:
                 raise Corrupt(segment.path, frame.offset, "a record of the journal", f"kind {unknown_kind}")
 
     def _apply_entry(self, segment: Segment, frame: ScannedFrame) -> None:
         journal = self.journal
-        index, term = INDEX_TERM.unpack_from(frame.payload)
+        index, term = U64_PAIR.unpack_from(frame.payload)
         if journal.last_index >= journal.first_index:
             if index != journal.last_index + 1 or term < journal.last_term:
                 expected = f"entry {journal.last_index + 1} of term {journal.last_term} or later"
@@ -166,8 +168,8 @@ class _RecordReplayer:
             journal.terms.set_from(index, term)
         journal.last_index = index
         journal.last_term = term
-        journal.recent.add((bytes(frame.payload[INDEX_TERM.size :]), index, term))
-        journal.recent.evict(index)
+        journal.recent.add((bytes(frame.payload[U64_PAIR.size :]), index, term))
+        journal.recent.shrink_to_fit(below_index=index)
 
 
 def recover_journal(create_empty: Callable[[], RaftJournal], directory: SegmentDirectory) -> RaftJournal:
@@ -197,7 +199,7 @@ def replay(journal: RaftJournal, directory: SegmentDirectory, oldest_id: int = 0
     replayer = _RecordReplayer(journal)
     open_segments = [directory.open(segment_id) for segment_id in segment_ids]
     _, newest_header = open_segments[-1]
-    obsolete_ids = [segment_id for segment_id in segment_ids if segment_id < newest_header.oldest_segment]
+    obsolete_ids = [segment_id for segment_id in segment_ids if segment_id < newest_header.oldest_segment_id]
     retained_segments = open_segments[len(obsolete_ids) :]
     _require_consecutive(directory, segment_ids[len(obsolete_ids) :])
     for file, _ in open_segments[: len(obsolete_ids)]:
@@ -209,18 +211,18 @@ def replay(journal: RaftJournal, directory: SegmentDirectory, oldest_id: int = 0
         replayer.start_segment(file.path, header, is_first=position == 0)
         next_header = headers[position + 1] if position + 1 < len(headers) else None
         torn_tail = _replay_segment(replayer, file, header, next_header)
-    if replayer.oldest_segment < headers[0].segment_id:
-        raise Corrupt(directory.path(replayer.oldest_segment), 0, "a segment", "no file")
+    if replayer.oldest_segment_id < headers[0].segment_id:
+        raise Corrupt(directory.path(replayer.oldest_segment_id), 0, "a segment", "no file")
 
-    obsolete_ids += _drop_segments_below(journal, replayer.oldest_segment)
+    obsolete_ids += _drop_segments_below(journal, replayer.oldest_segment_id)
     obsolete_ids += all_ids[: len(all_ids) - len(segment_ids)]
     # The process that created the newest segment may have stopped before it synced the rename.
     directory.sync_directory()
     for segment_id in obsolete_ids:
         directory.drop(segment_id)
     journal.durable_seq = journal.seq
-    journal._committed_recorded = journal.committed
-    journal.recovered = RecoveryReport(len(journal.segments), replayer.records, replayer.nbytes, torn_tail)
+    journal._recorded_commit_index = journal.committed
+    journal.recovered = RecoveryReport(len(journal.segments), replayer.record_count, replayer.nbytes, torn_tail)
 
 
 def _oldest_needed_segment_id(directory: SegmentDirectory) -> int:
@@ -231,10 +233,10 @@ def _oldest_needed_segment_id(directory: SegmentDirectory) -> int:
     file, header = directory.open(directory.ids()[-1])
     compactions = [frame.payload for frame in SegmentScan(file, header) if frame.header.kind == RecordKind.COMPACT]
     file.close()
-    oldest_id = header.oldest_segment
+    oldest_id = header.oldest_segment_id
     for payload in compactions:
-        if len(payload) == INDEX_TERM.size:  # replay reports any other size as corruption
-            _, segment_id = INDEX_TERM.unpack(payload)
+        if len(payload) == U64_PAIR.size:  # replay reports any other size as corruption
+            _, segment_id = U64_PAIR.unpack(payload)
             oldest_id = max(oldest_id, segment_id)
     return oldest_id
 
@@ -259,14 +261,14 @@ def _replay_segment(
     for frame in scan:
         replayer.apply(segment, frame)
         offsets.append(frame.offset)
-        durable_seq = frame.header.synced
+        durable_seq = frame.header.durable_seq
     journal.seq = scan.next_seq - 1
     segment.end = scan.end
     unfinished_reset = replayer.unfinished_reset
     if next_header is not None:
         if scan.next_seq != next_header.first_seq or unfinished_reset is not None:
-            expected = f"frame {scan.next_seq} (durable, the next segment begins with {next_header.first_seq})"
-            raise Corrupt(file.path, scan.end, expected, "none")
+            expected = f"frame {scan.next_seq} (because the next segment starts at frame {next_header.first_seq})"
+            raise Corrupt(file.path, scan.end, expected, "no intact frame")
         return None
     if unfinished_reset is None:
         torn_tail = scan.check_end()
@@ -282,7 +284,7 @@ def _replay_segment(
             rewrite_start = offsets[durable_frame_count]
             file.pwrite(scan.bytes[rewrite_start : segment.end], rewrite_start)
         if torn_tail is not None:
-            wipe(file, torn_tail.offset)
+            erase_from(file, torn_tail.offset)
         else:
             file.fdatasync()
     except OSError as error:

@@ -42,20 +42,20 @@ class SegmentDirectory:
     """Manages the segment files of one log. It is not thread-safe."""
 
     def __init__(
-        self, disk: Disk, directory: str, purpose: Purpose, segment_bytes: int, owner: bytes = NO_OWNER
+        self, disk: Disk, directory: str, purpose: Purpose, segment_bytes: int, incarnation: bytes = NO_OWNER
     ) -> None:
-        """`owner` is the data directory's incarnation (random ID), which each header stores and `open` checks."""
+        """`incarnation` is the data directory's random ID, which each header stores and `open` checks."""
         self.disk = disk
         self.directory = directory
         self.purpose = purpose
         self.segment_bytes = segment_bytes
-        self.owner = owner
+        self.incarnation = incarnation
         # Called when the disk is full. Returns whether it could free the given number of bytes.
-        self.free_disk: Callable[[int], bool] = lambda nbytes: False
+        self.try_free_disk_space: Callable[[int], bool] = lambda nbytes: False
         self.is_spare_allocated = False  # whether disk space is allocated for the next segment
         self._spare: File | None = None
         self._spare_recycled = False
-        self._spare_may_be_stale = True  # if a spare file exists, an earlier process has left it
+        self._spare_may_be_stale = True  # true while an existing spare file may be from an earlier process
         self._spare_zeroed_bytes = 0
         disk.makedirs(directory)
 
@@ -77,7 +77,7 @@ class SegmentDirectory:
         header = unpack_segment_header(file.pread(SEGMENT_HEADER_BYTES, 0), path, self.purpose)
         if header.segment_id != segment_id:
             raise Corrupt(path, 0, f"segment {segment_id}", f"segment {header.segment_id}")
-        require_owner(path, header, self.owner)
+        require_incarnation(path, header, self.incarnation)
         if self.purpose is Purpose.JOURNAL:
             require_full_length(file, header)
         return file, header
@@ -95,7 +95,7 @@ class SegmentDirectory:
                 raise
             spare = self._allocate_on_full_disk(preferred_bytes if bytes_min is None else bytes_min)
         flags = header.flags | (RECYCLED if self._spare_recycled else 0)
-        final_header = header._replace(flags=flags, nbytes=spare.size(), owner=self.owner)
+        final_header = header._replace(flags=flags, nbytes=spare.size(), incarnation=self.incarnation)
         spare.pwrite(pack_segment_header(final_header), 0)
         path = self.path(header.segment_id)
         if durable:
@@ -115,14 +115,14 @@ class SegmentDirectory:
         return self._spare
 
     def _allocate_on_full_disk(self, nbytes: int) -> File:
-        """Allocates `nbytes` from the remaining disk space, and calls `free_disk` if that is not enough.
+        """Allocates `nbytes` from the remaining disk space, and calls `try_free_disk_space` if that is not enough.
 
-        There was enough space when the entries were accepted, but other programs may have used it since.
+        There was enough space when the node accepted the writes, but other programs may have used it since.
         """
         try:
             return self._allocate(nbytes)
         except OSError as error:
-            if not is_disk_full(error) or not self.free_disk(nbytes):
+            if not is_disk_full(error) or not self.try_free_disk_space(nbytes):
                 raise
         return self._allocate(nbytes)
 
@@ -150,8 +150,8 @@ class SegmentDirectory:
         """Whether the spare file is allocated and either recycled or zeroed, so that `prepare_spare` has no work."""
         return self.is_spare_allocated and (self._spare_recycled or self._spare_zeroed_bytes >= self.segment_bytes)
 
-    def prepare_spare(self, step_bytes: int = ZERO_STEP_BYTES) -> None:
-        """Allocates the spare file and, unless it is recycled, fills its next `step_bytes` with zeros.
+    def prepare_spare(self, bytes_to_zero: int = ZERO_STEP_BYTES) -> None:
+        """Allocates the spare file and, unless it is recycled, fills its next `bytes_to_zero` with zeros.
 
         On a full disk, `is_spare_allocated` stays False and the next call retries. Other errors are raised.
         """
@@ -162,7 +162,7 @@ class SegmentDirectory:
                 raise
             return
         if not self._spare_recycled and self._spare_zeroed_bytes < self.segment_bytes:
-            stop = min(self._spare_zeroed_bytes + step_bytes, self.segment_bytes)
+            stop = min(self._spare_zeroed_bytes + bytes_to_zero, self.segment_bytes)
             write_zeros(spare, self._spare_zeroed_bytes, stop)
             self._spare_zeroed_bytes = stop
 
@@ -199,16 +199,18 @@ class SegmentDirectory:
             self.is_spare_allocated = False
 
 
-def require_owner(path: str, header: SegmentHeader, owner: bytes) -> None:
+def require_incarnation(path: str, header: SegmentHeader, incarnation: bytes) -> None:
     """Raises Corrupt if the segment belongs to another data directory."""
-    if NO_OWNER not in (owner, header.owner) and header.owner != owner:
-        raise Corrupt(path, 0, f"a segment of incarnation {owner.hex()}", f"one of {header.owner.hex()}")
+    if NO_OWNER not in (incarnation, header.incarnation) and header.incarnation != incarnation:
+        raise Corrupt(
+            path, 0, f"a segment of incarnation {incarnation.hex()}", f"incarnation {header.incarnation.hex()}"
+        )
 
 
 def require_full_length(file: File, header: SegmentHeader) -> None:
     """Raises Corrupt if a journal segment has shrunk, because the missing end may have held acknowledged records."""
     if file.size() < header.nbytes:
-        raise Corrupt(file.path, file.size(), f"a file of {header.nbytes} bytes", f"its end at {file.size()}")
+        raise Corrupt(file.path, file.size(), f"a file of {header.nbytes} bytes", f"{file.size()} bytes")
 
 
 class ScannedFrame(NamedTuple):
@@ -262,13 +264,13 @@ class SegmentScan:
         An invalid frame counts as corrupt only if a later frame records it as durable. The mere existence of later
         frames proves nothing, because a disk may persist the end of an unsynced write and lose its start.
 
-        `reset_offset` and `reset_seq` identify the first frame of a `RaftJournal.reset` whose entries were not all
-        written. The torn tail then starts there.
+        `reset_offset` and `reset_seq` identify the first frame of an incompletely written reset (an atomic
+        replacement of all journal entries). The torn tail then starts there.
         """
         later_headers = list(self.headers_from(self.end))
         for offset, header in later_headers:
-            if header.synced >= self.next_seq:  # `synced` is the highest sequence number that was durable
-                expected = f"frame {self.next_seq} (durable, says the frame {header.seq} at {offset})"
+            if header.durable_seq >= self.next_seq:
+                expected = f"frame {self.next_seq} (which frame {header.seq} at offset {offset} records as durable)"
                 raise Corrupt(
                     self.path, self.end, expected, bytes(self.bytes[self.end : self.end + FRAME_HEADER_BYTES]).hex()
                 )
@@ -298,7 +300,7 @@ class SegmentScan:
             magic_offset = raw.find(MAGIC, magic_offset + 1)
 
 
-def wipe(file: File, start: int) -> None:
+def erase_from(file: File, start: int) -> None:
     """Writes zeros from `start` to the end, durably, so that no frame of a torn tail is ever read again."""
     write_zeros(file, start, file.size())
     file.fdatasync()

@@ -4,7 +4,7 @@
 thread. A record is *live* until the caller releases it. Each segment is in one of these states:
 
 - Active: records are being appended to it.
-- Closed: it has live records. If it has few, it is *thin*, and the caller copies them to the active segment.
+- Closed: it has live records. If it has few, it is *sparse*, and the caller copies them to the active segment.
 - Dead: it has no live records. It is dropped once a checkpoint that does not refer to it is durable.
 
 The appending thread never waits for a sync. Even the creation and deletion of segments become durable only in `sync`.
@@ -12,7 +12,7 @@ After a crash, segments beyond the checkpoint's position may therefore contain a
 that position and declares which records are live. A corrupt segment is reported when it is read.
 
 A sequential reader, such as the archive, reads both live and dead records on its own thread. It holds a cursor (see
-`UndoLog.follow`), and no segment at or after the cursor is dropped.
+`UndoLog.open_cursor`), and no segment at or after the cursor is dropped.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ from lastgood_server.wal.frame import (
     unpack_frame_header,
     unpack_segment_header,
 )
-from lastgood_server.wal.segments import SegmentDirectory, SegmentScan, require_owner
+from lastgood_server.wal.segments import SegmentDirectory, SegmentScan, require_incarnation
 
 OFFSET_BITS: Final = 32  # position = segment id << 32 | offset of the frame in the segment
 OFFSET_MASK: Final = (1 << OFFSET_BITS) - 1
@@ -60,12 +60,12 @@ class UndoConfig:
 class UndoPayloadKind(IntEnum):
     """The type of a record, for sequential readers.
 
-    It reuses the frame's `synced` field, whose original meaning applies only to the journal. Older releases ignore it.
+    It reuses the frame's `durable_seq` field, which only the journal needs. Older releases ignore it.
     """
 
-    COPY = 0  # a copy of an earlier record or of another node's record; older releases wrote only this value
-    CHANGES = 1  # a complete group of new undo records, or its final fragment
-    PIECE = 2  # a non-final fragment of such a group, which the next frame continues
+    UNTYPED = 0  # a copy of an earlier record or of another node's record, or any record of an older release
+    CHANGES = 1  # the last or only piece of a blob (a group of new undo records)
+    PIECE = 2  # any earlier piece of a blob, which the next frame continues
     IMAGES = 3  # copies of the heap pages that new undo records refer to instead of containing them
 
 
@@ -138,7 +138,7 @@ class UndoLog:
 
     def __init__(self, directory: SegmentDirectory, config: UndoConfig) -> None:
         """Creates an empty log. Use `open` instead."""
-        self._holds: WeakSet[UndoHold] = WeakSet()
+        self._pins: WeakSet[UndoHold] = WeakSet()
         self._cursors: WeakSet[UndoLogCursor] = WeakSet()
         self.durable_tail = 0  # the tail at the newest durable checkpoint; later positions are reused after a crash
         self.config = config
@@ -154,15 +154,15 @@ class UndoLog:
         self._directory_changed = False
 
     @classmethod
-    def open(cls, disk: Disk, directory: str, config: UndoConfig, owner: bytes = NO_OWNER) -> UndoLog:
+    def open(cls, disk: Disk, directory: str, config: UndoConfig, incarnation: bytes = NO_OWNER) -> UndoLog:
         """Opens or creates the log. Only headers are read, so the caller must set the end with `truncate_to`.
 
-        `owner` is the data directory's incarnation (random ID). Segments of another incarnation count as corrupt.
+        `incarnation` is the data directory's random ID. Segments of another incarnation count as corrupt.
         """
-        log = cls(SegmentDirectory(disk, directory, Purpose.UNDO, config.segment_bytes, owner), config)
+        log = cls(SegmentDirectory(disk, directory, Purpose.UNDO, config.segment_bytes, incarnation), config)
         for segment_id in log._directory.ids():
             file = disk.open(log._directory.path(segment_id))
-            header = _read_segment_header(file, segment_id, owner)
+            header = _read_segment_header(file, segment_id, incarnation)
             size = file.size()
             log._segments[segment_id] = _Segment(segment_id, header.salt if header else None, file, size, size)
             log._seq = max(log._seq, header.first_seq if header else 0)
@@ -177,7 +177,7 @@ class UndoLog:
             return self._active.segment_id << OFFSET_BITS | self._active.end
         return (max(self._segments, default=0) + 1) << OFFSET_BITS
 
-    def append(self, record: Buffer, kind: UndoPayloadKind = UndoPayloadKind.COPY) -> int:
+    def append(self, record: Buffer, kind: UndoPayloadKind = UndoPayloadKind.UNTYPED) -> int:
         """Appends a live record, without syncing it, and returns its position. Raises FailStop if a write fails."""
         nbytes = FRAME_HEADER_BYTES + len(record)
         active = self._active
@@ -195,9 +195,9 @@ class UndoLog:
             self.flush()
         return position
 
-    def on_disk_full(self, free_disk: Callable[[int], bool]) -> None:
+    def on_disk_full(self, try_free_disk_space: Callable[[int], bool]) -> None:
         """Sets the function that frees disk space if the disk is full while an entry is applied."""
-        self._directory.free_disk = free_disk
+        self._directory.try_free_disk_space = try_free_disk_space
 
     def ensure_capacity(self, nbytes: int) -> bool:
         """Allocates the next segment if necessary, and returns whether `nbytes` (including headers) will fit.
@@ -264,7 +264,7 @@ class UndoLog:
             segment_id=segment_id,
             salt=salt,
             first_seq=self._seq + 1,
-            oldest_segment=0,
+            oldest_segment_id=0,
             term=0,
             base=0,
             last_index=0,
@@ -286,7 +286,7 @@ class UndoLog:
 
     # ------------------------------------------------------------------ durability
 
-    def mark(self) -> UndoSyncJob:
+    def prepare_sync(self) -> UndoSyncJob:
         """Flushes the buffer, and returns the work that `sync` must do to make all records so far durable."""
         self.flush()
         files = tuple(self._unsynced_files.values())
@@ -295,18 +295,18 @@ class UndoLog:
         self._unsynced_files = {}
         return UndoSyncJob(self.tail, files, directory_changed)
 
-    def sync(self, mark: UndoSyncJob | None = None) -> None:
-        """Makes all records before `mark.tail` durable. If `mark` is given, this may run on any thread.
+    def sync(self, job: UndoSyncJob | None = None) -> None:
+        """Makes all records before `job.tail` durable. If `job` is given, this may run on any thread.
 
         Raises FailStop if the disk fails, and on every later call.
         """
         if self.failure is not None:
             raise FailStop("the undo log has already failed", first_error=self.failure)
-        mark = mark if mark is not None else self.mark()
+        job = job if job is not None else self.prepare_sync()
         try:
-            for file in mark.files:
+            for file in job.files:
                 file.fdatasync()
-            if mark.directory_changed:
+            if job.directory_changed:
                 self._directory.sync_directory()
         except OSError as error:
             self.failure = str(error)
@@ -314,7 +314,7 @@ class UndoLog:
 
     def prepare_spare(self) -> None:
         """Preallocates the next segment if there is disk space. This takes a few milliseconds."""
-        self._directory.prepare_spare(0)
+        self._directory.prepare_spare(bytes_to_zero=0)
 
     # ------------------------------------------------------------------ reading
 
@@ -329,7 +329,7 @@ class UndoLog:
             self.flush()
         path = segment.file.path
         if segment.salt is None:
-            raise Corrupt(path, 0, "a segment header", "damaged")
+            raise Corrupt(path, 0, "a segment header", "corrupt data")
         raw = read_or_nothing(segment.file, READ_AHEAD_BYTES, offset) if offset < segment.end else b""
         frame_bytes = FRAME_HEADER_BYTES + _payload_bytes(raw)
         if frame_bytes > len(raw) and len(raw) >= FRAME_HEADER_BYTES:
@@ -360,7 +360,7 @@ class UndoLog:
         """Yields all records in order as (position, record), live or not. A segment ends at its first invalid frame."""
         self.flush()
         for segment_id, segment in self._segments.items():
-            header = _read_segment_header(segment.file, segment_id, self._directory.owner)
+            header = _read_segment_header(segment.file, segment_id, self._directory.incarnation)
             if header is None:
                 continue
             for frame in SegmentScan(segment.file, header):
@@ -422,7 +422,7 @@ class UndoLog:
             raise Corrupt(path, position & OFFSET_MASK, "an undo record", "the end of the log")
         segment.live_bytes += FRAME_HEADER_BYTES + nbytes
 
-    def recount(self, live_records: Iterable[tuple[int, int]]) -> None:
+    def set_live_records(self, live_records: Iterable[tuple[int, int]]) -> None:
         """Sets the live records, each (position, nbytes), after recovery or a snapshot transfer. Raises Corrupt."""
         for segment in self._segments.values():
             segment.live_bytes = 0
@@ -433,7 +433,9 @@ class UndoLog:
         """Raises Corrupt if a segment with live records has an invalid header, which makes them all unreadable."""
         for segment in self._segments.values():
             if segment.salt is None and segment.live_bytes:
-                raise Corrupt(segment.file.path, 0, "a segment header of this node", "another one, or a damaged one")
+                raise Corrupt(
+                    segment.file.path, 0, "a segment header of this node", "a corrupt header or that of another node"
+                )
 
     def release(self, position: int, nbytes: int) -> None:
         """Counts the record of `nbytes` at `position` as dead. It stays readable until its segment is dropped."""
@@ -448,16 +450,16 @@ class UndoLog:
 
     def hold(self) -> UndoHold:
         """Keeps the currently live records readable, even if they are released, until the result is discarded."""
-        hold = UndoHold(frozenset(segment_id for segment_id, segment in self._segments.items() if segment.live_bytes))
-        self._holds.add(hold)
-        return hold
+        pin = UndoHold(frozenset(segment_id for segment_id, segment in self._segments.items() if segment.live_bytes))
+        self._pins.add(pin)
+        return pin
 
     @property
     def held_segments(self) -> set[int]:
-        return {segment_id for hold in self._holds for segment_id in hold.segment_ids}
+        return {segment_id for pin in self._pins for segment_id in pin.segment_ids}
 
     def filter_unreferenced(self, segment_ids: Iterable[int]) -> set[int]:
-        """Selects the segments that no hold or cursor needs."""
+        """Selects the segments that no pin or cursor needs."""
         # A cursor may point to the start of a segment that does not exist yet. Subtracting 1 retains the preceding
         # segment, whose id would otherwise be reused.
         first_needed_id = min(((cursor.position - 1) >> OFFSET_BITS for cursor in self._cursors), default=inf)
@@ -472,11 +474,11 @@ class UndoLog:
             if segment.live_bytes == 0 and segment is not self._active
         ]
 
-    def thin_segments(self, live_ratio_max: float, evicted_bytes: Mapping[int, int] | None = None) -> list[int]:
+    def sparse_segments(self, live_ratio_max: float, evicted_bytes: Mapping[int, int] | None = None) -> list[int]:
         """Returns the closed segments whose fraction of live bytes is at most `live_ratio_max`, lowest first.
 
         Compacting these frees the most disk space for the least work. `evicted_bytes` maps segment ids to the number of
-        bytes within live records that need not be copied, because their versions have left the history
+        bytes within live records that need not be copied, because they have been evicted from their undo window
         (node/undo/window.py).
         """
         evicted_bytes = evicted_bytes or {}
@@ -531,11 +533,11 @@ class UndoLog:
         self._directory.close()
 
 
-def _read_segment_header(file: File, segment_id: int, owner: bytes) -> SegmentHeader | None:
+def _read_segment_header(file: File, segment_id: int, incarnation: bytes) -> SegmentHeader | None:
     """Returns a segment's header, or None if it is corrupt or belongs to another segment or data directory."""
     try:
         header = unpack_segment_header(file.pread(SEGMENT_HEADER_BYTES, 0), file.path, Purpose.UNDO)
-        require_owner(file.path, header, owner)
+        require_incarnation(file.path, header, incarnation)
     except Corrupt:
         return None
     return header if header.segment_id == segment_id else None

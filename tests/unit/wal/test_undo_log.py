@@ -93,7 +93,7 @@ def test_recovery_keeps_synced_records_and_truncates_the_rest():
         disk = SimDisk(seed)
         log = open_log(disk)
         durable = [log.append(b"%d" % number * 40) for number in range(60)]
-        mark = log.mark()
+        mark = log.prepare_sync()
         lost = [log.append(b"later" * 40) for _ in range(60)]
         log.sync(mark)
         log.flush()
@@ -141,7 +141,7 @@ def test_live_records_survive_power_failure_at_every_operation():
             log = open_log(disk)
             tail, living = synced[-1]
             log.truncate_to(tail)
-            log.recount((position, 100) for position in living)
+            log.set_live_records((position, 100) for position in living)
             assert all(log.read(position)[1:] == log.read(position)[:-1] for position in living)
             assert log.read(log.append(b"alive")) == b"alive"
             log.drop(log.dead_segments())
@@ -166,11 +166,11 @@ def test_dead_segments_are_dropped_and_thin_segments_are_listed():
     disk = SimDisk()
     log = open_log(disk)
     positions = [log.append(b"x" * 968) for _ in range(40)]  # four to a segment
-    assert log.dead_segments() == [] and log.thin_segments(0.9) == []
+    assert log.dead_segments() == [] and log.sparse_segments(0.9) == []
     for position in positions[:7]:
         log.release(position, 968)
     assert log.dead_segments() == [1]
-    assert log.thin_segments(0.3) == [2]
+    assert log.sparse_segments(0.3) == [2]
     with pytest.raises(InvariantViolation):
         log.drop([2])
     log.drop([1])
