@@ -12,7 +12,7 @@ import numpy as np
 import numpy.typing as npt
 
 GROUPS: Final = 4_096  # the number of groups into which `EvictionQueue` divides the uids
-NEIGHBOURS: Final = 32  # consecutive uids that share a group
+CONSECUTIVE_UIDS: Final = 32  # consecutive uids that share a group
 STALE_KEYS_SLACK: Final = 64  # the heap is rebuilt when its stale keys outnumber the current ones by more than this
 UID_BITS: Final = 64
 _UID_MASK: Final = (1 << UID_BITS) - 1
@@ -93,7 +93,7 @@ class EvictionQueue:
         heap = self._heap
         cursor = self._restored_cursor
         uids = self._restored_uids
-        while heap and self._lowest_key_by_group.get((heap[0] & _UID_MASK) // NEIGHBOURS % GROUPS) != heap[0]:
+        while heap and self._lowest_key_by_group.get((heap[0] & _UID_MASK) // CONSECUTIVE_UIDS % GROUPS) != heap[0]:
             heapq.heappop(heap)
         while cursor < len(uids) and uids[cursor] in self._reranked_uids:
             cursor += 1
@@ -108,7 +108,7 @@ class EvictionQueue:
         """Sets the rank of a uid, or removes the uid if `rank` is None."""
         if self._restored_uids:
             self._reranked_uids.add(uid)
-        group = uid // NEIGHBOURS % GROUPS
+        group = uid // CONSECUTIVE_UIDS % GROUPS
         group_keys = self._groups[group]
         lowest_key = self._lowest_key_by_group.get(group)
         if rank is None:

@@ -40,13 +40,13 @@ PAGE_AND_RANGE: Final = Layout(">QQIBQIIII")  # one PAGE followed by one RANGE, 
 ROLLED_BACK: Final = Layout(">QQQQQ")
 RETAINED: Final = Layout(">QQQI?")  # uid, lvc, offset, length of the image that follows, whether the image is complete
 SMALL_BYTES: Final = 4096  # a state is small if it fits into one page of the minimum size
-# This fits a saved state of 256 KiB with its padding. Of a larger space, the archive stores only periodic samples.
+# This fits a saved state of 256 KiB with its padding. For a larger space, the archive stores only periodic samples.
 MEDIUM_BYTES: Final = 384 << 10
 RANGE_BYTES_MAX: Final = 1 << 20  # longer writes become several ranges
 
-invariant(RECORD_HEADER.size == 136, "docs/internals/format.md, undo record", size=RECORD_HEADER.size)
-invariant(PAGE.size == 21, "docs/internals/format.md, undo record page", size=PAGE.size)
-invariant(RANGE.size == 24, "docs/internals/format.md, undo record range", size=RANGE.size)
+invariant(RECORD_HEADER.size == 136, "RECORD_HEADER must match docs/internals/format.md", size=RECORD_HEADER.size)
+invariant(PAGE.size == 21, "PAGE must match docs/internals/format.md", size=PAGE.size)
+invariant(RANGE.size == 24, "RANGE must match docs/internals/format.md", size=RANGE.size)
 invariant(
     PAGE_AND_RANGE.size == PAGE.size + RANGE.size, "PAGE_AND_RANGE must match its two parts", size=PAGE_AND_RANGE.size
 )
@@ -164,14 +164,14 @@ def without_holes(pieces: Pieces) -> Pieces:
     return pieces if len(pieces) == 1 else tuple(piece for piece in pieces if piece[0] != HOLE)
 
 
-_EXTENT: Final = Layout(">BxHH2xIQQ")  # selects kind, id_bytes, ranges, pages, uid and lvc from RECORD_HEADER
+_PEEKED_FIELDS: Final = Layout(">BxHH2xIQQ")  # selects kind, id_bytes, ranges, pages, uid and lvc from RECORD_HEADER
 _IMAGE_BYTES: Final = Layout(">12xI8x")  # selects the length of the before-image from RANGE
 
 
-def extent_of(raw: memoryview, start: int) -> tuple[int, int, int]:
+def peek_record(raw: memoryview, start: int) -> tuple[int, int, int]:
     """Returns (uid, LVC, end offset) of the record at offset `start`. Raises LocalCorruption."""
     try:
-        kind, id_bytes, range_count, page_count, uid, lvc = _EXTENT.unpack_from(raw, start)
+        kind, id_bytes, range_count, page_count, uid, lvc = _PEEKED_FIELDS.unpack_from(raw, start)
         ranges_start = (
             start
             + RECORD_HEADER.size

@@ -25,7 +25,7 @@ def write(name: str, text: bytes) -> Tx:
 
 def with_thin_segments(disk: SimDisk, folder, quiet: int = 1) -> DurableNode:
     """`quiet` spaces of two records each, in segments from which all else has gone."""
-    node = DurableNode("/n", [], disk=disk, checkpoint_folder=str(folder))
+    node = DurableNode("/n", [], disk=disk, checkpoint_directory=str(folder))
     names = [f"quiet{number}" for number in range(quiet)]
     node.apply(CreateSpaceOp("busy"), *map(CreateSpaceOp, names), now_ms=1)
     for text in (b"first", b"second"):
@@ -64,14 +64,14 @@ def test_full_disk_leaves_records_in_place(tmp_path):
     while undo._active.capacity - undo._active.end > 200:  # the last segment has no room for a copy
         node.apply(write("busy", b"x" * 100), now_ms=1)
     disk.capacity_bytes = 0
-    before = undo.thin_segments(0.25)
+    before = undo.sparse_segments(0.25)
     assert before and node.checkpointer.start()
     node.work()
-    assert undo.failure is None and undo.thin_segments(0.25) == before and counted(node) == living(node)
+    assert undo.failure is None and undo.sparse_segments(0.25) == before and counted(node) == living(node)
     disk.capacity_bytes = None
     node.apply(write("busy", b"y" * 100), now_ms=1)
     node.checkpoint()
-    assert not set(before) & set(undo.thin_segments(0.25)) and counted(node) == living(node)
+    assert not set(before) & set(undo.sparse_segments(0.25)) and counted(node) == living(node)
     node.apply(RollbackOp("quiet0", to_lvc=1), now_ms=1)
     assert node.machine.read("quiet0", 0, None).data == b"first"
 
@@ -112,7 +112,7 @@ def test_corrupt_record_stays_while_others_are_moved(tmp_path):
     disk = SimDisk()
     node = with_thin_segments(disk, tmp_path / "lmdb", quiet=3)
     undo = node.storage.undo
-    thin = set(undo.thin_segments(0.25))
+    thin = set(undo.sparse_segments(0.25))
     book = node.machine.registry.undo_book
     blobs = [blob for blob in book.blobs.values() if blob.pieces[0][0] >> OFFSET_BITS in thin]
     assert len(blobs) >= 2
@@ -129,7 +129,7 @@ def test_corrupt_record_stays_while_others_are_moved(tmp_path):
 
 def test_compaction_does_not_scan_blobs_before_a_thin_segment(tmp_path):
     disk = SimDisk()
-    node = DurableNode("/n", [], disk=disk, checkpoint_folder=str(tmp_path / "lmdb"))
+    node = DurableNode("/n", [], disk=disk, checkpoint_directory=str(tmp_path / "lmdb"))
     names = [f"idle{number}" for number in range(30)]
     node.apply(CreateSpaceOp("busy"), CreateSpaceOp("quiet"), *map(CreateSpaceOp, names), now_ms=1)
     for name in names * 8:
@@ -139,11 +139,11 @@ def test_compaction_does_not_scan_blobs_before_a_thin_segment(tmp_path):
         be_busy(node, 15)
         node.apply(write("quiet", b"quiet"), now_ms=1)
     be_busy(node, 30)
-    assert node.storage.undo.thin_segments(0.25)
+    assert node.storage.undo.sparse_segments(0.25)
     book = node.machine.registry.undo_book
     looks = book.blobs = Looks(book.blobs)
     assert node.checkpointer.start()
-    assert not node.storage.undo.thin_segments(0.25)
+    assert not node.storage.undo.sparse_segments(0.25)
     assert 1 + 8 * len(names) < looks.lowest < math.inf, "no blob of an idle space"
     node.work()
 
@@ -155,7 +155,7 @@ def test_thin_segments_are_compacted_after_a_restart(tmp_path):
     node.checkpoint()
     node.close()
     disk.kill()
-    node = DurableNode("/n", node.log, disk=disk, checkpoint_folder=str(tmp_path / "lmdb"))
+    node = DurableNode("/n", node.log, disk=disk, checkpoint_directory=str(tmp_path / "lmdb"))
     positions = [blob.pieces[0][0] for blob in node.machine.registry.undo_book.blobs.values()]
     assert positions == sorted(positions)
     for _ in range(6):
@@ -166,7 +166,7 @@ def test_thin_segments_are_compacted_after_a_restart(tmp_path):
 
 def test_idle_space_does_not_keep_a_large_record_of_the_same_entry_alive(tmp_path):
     limits = StateLimits(undo_records_max=10)
-    node = DurableNode("/n", [], disk=SimDisk(), checkpoint_folder=str(tmp_path / "lmdb"), limits=limits)
+    node = DurableNode("/n", [], disk=SimDisk(), checkpoint_directory=str(tmp_path / "lmdb"), limits=limits)
     names = [f"quiet{number}" for number in range(30)]
     node.apply(CreateSpaceOp("busy"), *map(CreateSpaceOp, names), now_ms=1)
     for name in names:

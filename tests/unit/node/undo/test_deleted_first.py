@@ -105,7 +105,7 @@ def test_one_slice_evicts_from_few_spaces():
 
 @pytest.mark.parametrize("seed", slow_after(2, range(8)))
 def test_restarts_and_packing_do_not_affect_eviction(tmp_path, monkeypatch, seed):
-    monkeypatch.setattr(window, "DELETED_MAX", 2)
+    monkeypatch.setattr(window, "DELETED_SPACES_MAX", 2)
     rng, now_ms = random.Random(seed), 0
     lasting = DurableNode(str(tmp_path / "lasting"), [], level=1)
     other = DurableNode(str(tmp_path / "other"), [], level=1)
@@ -130,7 +130,7 @@ def test_restarts_and_packing_do_not_affect_eviction(tmp_path, monkeypatch, seed
             other.checkpoint()
             other.close()
             other = DurableNode(str(tmp_path / "other"), other.log)
-    assert lasting.machine.registry.undo_book.meta.emptied > (0, 0)
+    assert lasting.machine.registry.undo_book.meta.emptied_through > (0, 0)
     same(other, lasting)
     lasting.close()
     other.close()

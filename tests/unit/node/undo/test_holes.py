@@ -93,7 +93,7 @@ def test_compaction_keeps_disk_usage_within_three_times_the_limit_without_loss(t
     uncompacted = DurableNode(str(tmp_path / "twin"), node.log, limits=LIMITS)
     assert node.replayed == 0 and sent(node) == sent(uncompacted)
     same(node, uncompacted)
-    number, blob = next(one for one in node.machine.registry.undo_book.blobs.items() if one[1].hole)
+    number, blob = next(one for one in node.machine.registry.undo_book.blobs.items() if one[1].leading_hole_bytes)
     with (tmp_path / "n" / "undo" / f"{blob.position >> OFFSET_BITS:016x}.seg").open("r+b") as segment:
         segment.seek((blob.position & OFFSET_MASK) + 40)
         segment.write(b"rotten")

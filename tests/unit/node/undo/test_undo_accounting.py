@@ -93,7 +93,7 @@ class Follower:
             "/leader",
             [],
             disk=SimDisk(seed),
-            checkpoint_folder=str(tmp_path / "leader"),
+            checkpoint_directory=str(tmp_path / "leader"),
             level=level,
         )
         self.disk, self.folder = SimDisk(seed + 1), str(tmp_path / "node")
@@ -107,7 +107,9 @@ class Follower:
         self.disk.capacity_bytes = None
         self.full_at = None
         self.image = self.job = None
-        self.node = DurableNode("/node", log, disk=self.disk, fault=self.fault, checkpoint_folder=self.folder, level=1)
+        self.node = DurableNode(
+            "/node", log, disk=self.disk, fault=self.fault, checkpoint_directory=self.folder, level=1
+        )
 
     def fault(self, step: str) -> None:
         if step == self.full_at:

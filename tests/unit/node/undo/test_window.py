@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from lastgood_server.node.log.limits import POSITION_BITS, StateLimits
-from lastgood_server.node.undo.eviction import GROUPS, NEIGHBOURS, STALE_KEYS_SLACK, EvictionQueue
+from lastgood_server.node.undo.eviction import CONSECUTIVE_UIDS, GROUPS, STALE_KEYS_SLACK, EvictionQueue
 from lastgood_server.node.undo.record import RECORD_HEADER
 from lastgood_server.node.undo.window import ENTRY, TRIM_RECORDS, UndoBook, UndoWindow
 
@@ -62,7 +62,9 @@ def test_evicted_entries_do_not_accumulate(living):
     assert window.newest_lvc == index
 
 
-UIDS = st.sampled_from([first + n for first in (0, NEIGHBOURS, NEIGHBOURS * GROUPS, 1 << 62) for n in range(3)])
+UIDS = st.sampled_from(
+    [first + n for first in (0, CONSECUTIVE_UIDS, CONSECUTIVE_UIDS * GROUPS, 1 << 62) for n in range(3)]
+)
 
 
 @given(
