@@ -22,7 +22,7 @@ import msgspec
 
 from lastgood_server.node.checkpoint.ballast import Ballast
 from lastgood_server.node.checkpoint.content_digest import ContentDigest
-from lastgood_server.node.checkpoint.ledger import CheckpointPlan, Ledger
+from lastgood_server.node.checkpoint.ledger import CheckpointPlan, RowIndex
 from lastgood_server.node.checkpoint.rows import U64_PAIR, WINDOW, WindowRow, decode, unseal
 from lastgood_server.node.checkpoint.store import CheckpointBackend, CheckpointDiskFull, no_fault
 from lastgood_server.node.machine import StateMachine
@@ -50,7 +50,7 @@ class Storage:
     store: CheckpointBackend
     undo: UndoLog
     ballast: Ballast  # the emergency reserve of disk space
-    ledger: Ledger  # the index of the rows in `store`
+    row_index: RowIndex
     base: Base | None
     recovered: FrozenState | None
 
@@ -59,15 +59,15 @@ class CheckpointRun:
     """A checkpoint, or an install, that is being written."""
 
     def __init__(
-        self, frozen: FrozenState, base: Base, mark: UndoSyncJob, dead_segments: list[int], started_ms: float
+        self, frozen: FrozenState, base: Base, undo_sync_job: UndoSyncJob, dead_segments: list[int], started_ms: float
     ) -> None:
         self.frozen = frozen
         self.base = base  # the log position and digest that identify this checkpoint
-        self.mark = mark  # the part of the undo log that must be synced first
+        self.mark = undo_sync_job  # the part of the undo log that must be synced first
         self.dead_segments = dead_segments  # undo segments that can be dropped after the commit
         self.started_ms = started_ms
         # The worker thread sets these two, and the checkpointer adopts them after the commit.
-        self.ledger: Ledger | None = None
+        self.row_index: RowIndex | None = None
         self.content_digest: ContentDigest | None = None
         self.rewrites_file = False  # whether all rows are written to a new file
 
@@ -156,7 +156,7 @@ class Checkpointer:
         undo = self.storage.undo
         base = Base(index, frozen.meta.applied_term, index - 1, prev_term or 0, b"")  # the worker computes the digest
         dead_segments = [segment for segment in undo.dead_segments() if segment not in self._dead_segments]
-        run = CheckpointRun(frozen, base, undo.mark(), dead_segments, started_ms)
+        run = CheckpointRun(frozen, base, undo.prepare_sync(), dead_segments, started_ms)
         run.rewrites_file = self.needs_rewrite
         self.needs_rewrite = False
         self.running = True
@@ -194,11 +194,11 @@ class Checkpointer:
         storage.undo.sync(run.mark)
         self._fault("undo synced")
         replace = replace or run.rewrites_file
-        ledger = Ledger(storage.ledger.next_leaf_id) if replace else storage.ledger
-        plan = CheckpointPlan(ledger, run.frozen, content_digest.packed, self._read_window_columns, replace=replace)
+        row_index = RowIndex(storage.row_index.next_leaf_id) if replace else storage.row_index
+        plan = CheckpointPlan(row_index, run.frozen, content_digest.packed, self._read_window_columns, replace=replace)
         self._commit(plan, run)
-        plan.apply_to_ledger()
-        run.ledger = ledger
+        plan.apply_to_row_index()
+        run.row_index = row_index
 
     def _commit(self, plan: CheckpointPlan, run: CheckpointRun) -> None:
         store = self.storage.store
@@ -217,7 +217,7 @@ class Checkpointer:
         store = self.storage.store
         key = U64_PAIR.pack(uid, first_lvc)
         row = store.get(WINDOW, key)
-        invariant(row is not None, "a chunk in the ledger must have a stored row", uid=uid, start=first_lvc)
+        invariant(row is not None, "a chunk in the row index must have a stored row", uid=uid, start=first_lvc)
         columns: tuple[bytes, ...] = decode(unseal(store.path, WINDOW, key, row or b""), WindowRow, store.path).columns
         return columns
 
@@ -230,7 +230,7 @@ class Checkpointer:
         self._needed = []
         self._free_in_thread_if_large(old_images, len(old_images))
         del old_images
-        storage.ledger = run.ledger or storage.ledger
+        storage.row_index = run.row_index or storage.row_index
         self._content_digest = run.content_digest or self._content_digest
         self._last_run_failed = False
         self.running = False
@@ -302,7 +302,7 @@ class Checkpointer:
         for page_size in {_page_size(image) for image in stored_images(frozen.spaces).values()}:
             self.machine.registry.heaps.get(page_size)
         base = Base(frozen.meta.applied_index, frozen.meta.applied_term, prev_index, prev_term, digest)
-        return InstallRun(frozen, base, self.storage.undo.mark(), [], self._monotonic_ms())
+        return InstallRun(frozen, base, self.storage.undo.prepare_sync(), [], self._monotonic_ms())
 
     def commit_install(self, run: InstallRun) -> None:
         """Commits the received state as the newest checkpoint, on a worker thread.
@@ -323,7 +323,9 @@ class Checkpointer:
         old_registry_holder = [self.machine.registry]  # a list, which a worker can clear to free the registry
         self.machine.replace(run.frozen, run.registry)
         self._free_in_thread_if_large(old_registry_holder, len(old_registry_holder[0].by_uid))
-        self.storage.undo.recount(piece for pieces in run.frozen.blobs.values() for piece in without_holes(pieces))
+        self.storage.undo.set_live_records(
+            piece for pieces in run.frozen.blobs.values() for piece in without_holes(pieces)
+        )
         run.dead_segments = self.storage.undo.dead_segments()
         self._compactor = run.compactor
         self._finish(run)

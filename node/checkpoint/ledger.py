@@ -1,11 +1,11 @@
-"""An in-memory index of the checkpoint file (the *ledger*), which lets a checkpoint write only what has changed.
+"""An in-memory index of the checkpoint file, which lets a checkpoint write only what has changed.
 
-`CheckpointPlan` compares a frozen state with the ledger. Its `tables` method yields the rows to write and can be
-retried. The ledger changes only in `apply_to_ledger`, after the commit, so it always describes the durable checkpoint.
+`CheckpointPlan` compares a frozen state with the row index. Its `tables` method yields the rows to write and can be
+retried. The row index changes only in `apply_to_row_index`, after the commit, so it describes the durable checkpoint.
 
-The live state, snapshots and undo records share page table leaves, so each leaf is stored once and its *owners* (the
-page tables that refer to it) are counted. The undo window of a space is stored in *chunks*, and each checkpoint adds
-one. A packed space (node/state/packed.py) stores all of this in a single row, and does not appear in the ledger.
+The live state, snapshots and undo records share page table leaves, so each leaf is stored once and the
+page tables that refer to it are counted. The undo window of a space is stored in *chunks*, and each checkpoint adds
+one. A packed space (node/state/packed.py) stores all of this in a single row, and does not appear in the row index.
 """
 
 from __future__ import annotations
@@ -30,12 +30,12 @@ from lastgood_server.node.checkpoint.rows import (
     SnapshotRow,
     SpaceRow,
     WindowRow,
-    changed_ids,
+    diff_leaf_ids,
     encode,
-    list_ids,
     pack_leaf,
     pack_table,
     seal,
+    unpack_leaf_ids,
 )
 from lastgood_server.node.checkpoint.store import Row
 from lastgood_server.node.pages.page_table import Leaf, Leaves
@@ -46,13 +46,13 @@ from lastgood_server.node.state.packed_checkpoint import encode_checkpoint_row
 from lastgood_server.node.tables.rows import RowsImage, Table
 from lastgood_server.wal.checks import invariant
 
-OWNER_LIVE_STATE: Final = 0
-OWNER_SNAPSHOT: Final = 1
-OWNER_UNDO_RECORD: Final = 2  # an undo record that retains entire leaves
+LIVE_PAGE_TABLE: Final = 0
+SNAPSHOT_PAGE_TABLE: Final = 1
+UNDO_PAGE_TABLE: Final = 2  # an undo record that retains entire leaves
 CHUNKS_MAX: Final = 32  # the chunks of a window are merged when there are this many
 
 ColumnReader = Callable[[int, int], tuple[bytes, ...]]  # returns the columns of the chunk at (uid, first LVC)
-Owner = tuple[int, int, int]  # uid, OWNER_* kind, and the snapshot id or record LVC (0 for the live state)
+PageTableId = tuple[int, int, int]  # uid, *_PAGE_TABLE kind, and the snapshot id or record LVC (0 for the live state)
 SnapshotFields = tuple[frozenset[str], bytes | None]  # the mutable fields of a snapshot: its pins and its root
 
 
@@ -67,39 +67,39 @@ class StoredSpace:
         self.chunks: list[tuple[int, int]] = []  # the (first LVC, record count) of each chunk, in ascending order
 
 
-class Ledger:
-    """Index of the stored leaves, their owners, and the rows of each space that is not packed."""
+class RowIndex:
+    """Index of the stored leaves, the page tables that refer to them, and the rows of each unpacked space."""
 
     def __init__(self, next_leaf_id: int = 1) -> None:
         self.next_leaf_id = next_leaf_id
-        self.leaf_refs: dict[int, int] = {}  # the number of owners, by leaf id
-        self.owners: dict[Owner, bytes] = {}  # the encoded leaf ids of each owner
+        self.leaf_refs: dict[int, int] = {}  # the number of page tables that refer to each leaf, by leaf id
+        self.leaf_ids_by_page_table: dict[PageTableId, bytes] = {}  # the ids are encoded
         self.spaces: dict[int, StoredSpace] = {}
 
 
 class CheckpointPlan:
     """The row changes that bring the checkpoint file up to date with a frozen state.
 
-    With `replace`, all rows are rewritten, for example after a snapshot transfer. The ledger must then be empty.
+    With `replace`, all rows are rewritten, for example after a snapshot transfer. The row index must then be empty.
 
     `packed_digests` has the digest of each packed space in `frozen`, by uid.
     """
 
     def __init__(
         self,
-        ledger: Ledger,
+        row_index: RowIndex,
         frozen: FrozenState,
         packed_digests: Mapping[int, bytes],
         read_columns: ColumnReader,
         *,
         replace: bool = False,
     ) -> None:
-        self.ledger = ledger
+        self.row_index = row_index
         self.frozen = frozen
         self.new_leaves: dict[int, tuple[int, Leaf]] = {}  # maps Python's id(leaf) to (new leaf id, leaf)
-        self.next_leaf_id = ledger.next_leaf_id
-        # These are the pending changes to the ledger. None deletes an item.
-        self.owners: dict[Owner, bytes | None] = {}
+        self.next_leaf_id = row_index.next_leaf_id
+        # These are the pending changes to the row index. None deletes an item.
+        self.leaf_ids_by_page_table: dict[PageTableId, bytes | None] = {}
         self.spaces: dict[int, StoredSpace | None] = {}
         self.ref_changes: dict[int, int] = {}
         self.rows: dict[str, list[Row]] = {name: [] for name in (SPACE, SNAPSHOT, RETAINED, WINDOW)}
@@ -108,7 +108,8 @@ class CheckpointPlan:
         )
         if replace:
             invariant(
-                frozen.whole and not ledger.spaces, "replacing all rows requires a complete state and an empty ledger"
+                frozen.whole and not row_index.spaces,
+                "replacing all rows requires a complete state and an empty row index",
             )
             self.cleared_tables = tuple(table for table in TABLES if table != STATE)
         self._replace = replace
@@ -118,31 +119,31 @@ class CheckpointPlan:
         for uid in sorted(images):
             image = images[uid]
             if isinstance(image, Packed):
-                if uid in ledger.spaces:
-                    self._delete_space(uid, ledger.spaces[uid])
+                if uid in row_index.spaces:
+                    self._delete_space(uid, row_index.spaces[uid])
             else:
-                self._plan_space(uid, image, ledger.spaces.get(uid) or StoredSpace())
-        deleted_uids = ledger.spaces.keys() - images.keys() if frozen.whole else frozen.removed_uids
+                self._plan_space(uid, image, row_index.spaces.get(uid) or StoredSpace())
+        deleted_uids = row_index.spaces.keys() - images.keys() if frozen.whole else frozen.removed_uids
         for uid in sorted(deleted_uids):
             self.rows[SPACE].append((U64.pack(uid), None))
-            if uid in ledger.spaces:
-                self._delete_space(uid, ledger.spaces[uid])
+            if uid in row_index.spaces:
+                self._delete_space(uid, row_index.spaces[uid])
 
     # ------------------------------------------------------------ spaces
 
     def _plan_space(self, uid: int, image: SpaceImage, stored_space: StoredSpace) -> None:
         """Plans the rows of a space that is not packed."""
         planned_space = self.spaces[uid] = StoredSpace()
-        page_table = self._set_leaves((uid, OWNER_LIVE_STATE, 0), image.leaves)
+        page_table = self._set_leaves((uid, LIVE_PAGE_TABLE, 0), image.leaves)
         row = SpaceRow(image.meta, image.window.first_lvc, image.window.count, page_table)
         self._put(SPACE, U64.pack(uid), encode(row))
         self._plan_snapshots(uid, image.snapshots, stored_space, planned_space)
         for lvc, leaves in image.window.retained.items():
             planned_space.retained.add(lvc)
             if lvc not in stored_space.retained:
-                self._put(RETAINED, U64_PAIR.pack(uid, lvc), self._set_leaves((uid, OWNER_UNDO_RECORD, lvc), leaves))
+                self._put(RETAINED, U64_PAIR.pack(uid, lvc), self._set_leaves((uid, UNDO_PAGE_TABLE, lvc), leaves))
         for lvc in stored_space.retained - planned_space.retained:
-            self._delete_owner(RETAINED, U64_PAIR.pack(uid, lvc), (uid, OWNER_UNDO_RECORD, lvc))
+            self._delete_page_table(RETAINED, U64_PAIR.pack(uid, lvc), (uid, UNDO_PAGE_TABLE, lvc))
         self._plan_window(uid, image.window, [] if self.frozen.whole else stored_space.chunks, planned_space)
 
     def _plan_snapshots(
@@ -153,14 +154,14 @@ class CheckpointPlan:
             fields = planned_space.snapshots[snapshot_id] = (frozenset(image.meta.facts.pins), image.meta.root)
             if stored_space.snapshots.get(snapshot_id) == fields:
                 continue
-            owner = (uid, OWNER_SNAPSHOT, snapshot_id)
+            table_id = (uid, SNAPSHOT_PAGE_TABLE, snapshot_id)
             if snapshot_id in stored_space.snapshots:  # the leaves of a snapshot never change
                 page_table, _ = pack_table(image.leaves, self.id_of)
             else:
-                page_table = self._set_leaves(owner, image.leaves)
+                page_table = self._set_leaves(table_id, image.leaves)
             self._put(SNAPSHOT, U64_PAIR.pack(uid, snapshot_id), encode(SnapshotRow(image.meta, page_table)))
         for snapshot_id in stored_space.snapshots.keys() - planned_space.snapshots.keys():
-            self._delete_owner(SNAPSHOT, U64_PAIR.pack(uid, snapshot_id), (uid, OWNER_SNAPSHOT, snapshot_id))
+            self._delete_page_table(SNAPSHOT, U64_PAIR.pack(uid, snapshot_id), (uid, SNAPSHOT_PAGE_TABLE, snapshot_id))
 
     def _plan_window(
         self, uid: int, window: WindowImage, chunks: list[tuple[int, int]], planned_space: StoredSpace
@@ -201,11 +202,11 @@ class CheckpointPlan:
     def _delete_space(self, uid: int, stored_space: StoredSpace) -> None:
         """Deletes all rows of a space except that in SPACE."""
         self.spaces[uid] = None
-        self._release_leaves((uid, OWNER_LIVE_STATE, 0))
+        self._release_leaves((uid, LIVE_PAGE_TABLE, 0))
         for snapshot_id in stored_space.snapshots:
-            self._delete_owner(SNAPSHOT, U64_PAIR.pack(uid, snapshot_id), (uid, OWNER_SNAPSHOT, snapshot_id))
+            self._delete_page_table(SNAPSHOT, U64_PAIR.pack(uid, snapshot_id), (uid, SNAPSHOT_PAGE_TABLE, snapshot_id))
         for lvc in stored_space.retained:
-            self._delete_owner(RETAINED, U64_PAIR.pack(uid, lvc), (uid, OWNER_UNDO_RECORD, lvc))
+            self._delete_page_table(RETAINED, U64_PAIR.pack(uid, lvc), (uid, UNDO_PAGE_TABLE, lvc))
         self._delete_chunks(uid, stored_space.chunks)
 
     # ------------------------------------------------------------ leaves
@@ -217,7 +218,7 @@ class CheckpointPlan:
         may share them and remains in use if the disk is full.
         """
         # `stored_id` is stale if the space has been packed since, because that deletes the rows of its leaves.
-        if leaf.stored_id in self.ledger.leaf_refs and not self._replace:
+        if leaf.stored_id in self.row_index.leaf_refs and not self._replace:
             return leaf.stored_id
         id_and_leaf = self.new_leaves.get(id(leaf))
         if id_and_leaf is None:
@@ -226,11 +227,11 @@ class CheckpointPlan:
         leaf_id, _ = id_and_leaf
         return leaf_id
 
-    def _set_leaves(self, owner: Owner, leaves: Leaves) -> bytes:
-        """Records that `owner` now refers to these leaves. Returns its page table, as it is stored."""
+    def _set_leaves(self, table_id: PageTableId, leaves: Leaves) -> bytes:
+        """Records that a page table now consists of these leaves, and returns its stored form."""
         page_table, ids = pack_table(leaves, self.id_of)
-        added_ids, removed_ids = changed_ids(self.ledger.owners.get(owner, b""), ids)
-        self.owners[owner] = ids
+        added_ids, removed_ids = diff_leaf_ids(self.row_index.leaf_ids_by_page_table.get(table_id, b""), ids)
+        self.leaf_ids_by_page_table[table_id] = ids
         changes = self.ref_changes
         for leaf_id in added_ids:
             changes[leaf_id] = changes.get(leaf_id, 0) + 1
@@ -238,21 +239,21 @@ class CheckpointPlan:
             changes[leaf_id] = changes.get(leaf_id, 0) - 1
         return page_table
 
-    def _delete_owner(self, table: str, key: bytes, owner: Owner) -> None:
-        """Deletes the row that stores the page table of `owner`, and releases the leaves of that page table."""
+    def _delete_page_table(self, table: str, key: bytes, table_id: PageTableId) -> None:
+        """Deletes the row that stores a page table, and releases its leaves."""
         self.rows[table].append((key, None))
-        self._release_leaves(owner)
+        self._release_leaves(table_id)
 
-    def _release_leaves(self, owner: Owner) -> None:
-        self.owners[owner] = None
-        for leaf_id in list_ids(self.ledger.owners[owner]):
+    def _release_leaves(self, table_id: PageTableId) -> None:
+        self.leaf_ids_by_page_table[table_id] = None
+        for leaf_id in unpack_leaf_ids(self.row_index.leaf_ids_by_page_table[table_id]):
             self.ref_changes[leaf_id] = self.ref_changes.get(leaf_id, 0) - 1
 
     def _put(self, table: str, key: bytes, value: bytes) -> None:
         self.rows[table].append((key, seal(key, value)))
 
     def _unreferenced_leaf_ids(self) -> list[int]:
-        refs = self.ledger.leaf_refs
+        refs = self.row_index.leaf_refs
         return [
             leaf_id for leaf_id, change in self.ref_changes.items() if leaf_id in refs and refs[leaf_id] + change == 0
         ]
@@ -301,29 +302,29 @@ class CheckpointPlan:
             if isinstance(image, Packed):
                 yield key, seal(key, encode_checkpoint_row(image, self._packed_digests[uid]))
 
-    def apply_to_ledger(self) -> None:
-        """Records the plan in the ledger and in the leaves, once it is durable."""
-        ledger = self.ledger
+    def apply_to_row_index(self) -> None:
+        """Records the plan in the row index and in the leaves, once it is durable."""
+        row_index = self.row_index
         for new_leaf_id, leaf in self.new_leaves.values():
             leaf.stored_id = new_leaf_id
-        ledger.next_leaf_id = self.next_leaf_id
+        row_index.next_leaf_id = self.next_leaf_id
         for leaf_id, change in self.ref_changes.items():
-            owner_count = ledger.leaf_refs.get(leaf_id, 0) + change
-            invariant(owner_count >= 0, "a leaf's owner count must not be negative", leaf=leaf_id)
-            if owner_count:
-                ledger.leaf_refs[leaf_id] = owner_count
+            ref_count = row_index.leaf_refs.get(leaf_id, 0) + change
+            invariant(ref_count >= 0, "a leaf's reference count must not be negative", leaf=leaf_id)
+            if ref_count:
+                row_index.leaf_refs[leaf_id] = ref_count
             else:
-                ledger.leaf_refs.pop(leaf_id, None)
-        for owner, ids in self.owners.items():
+                row_index.leaf_refs.pop(leaf_id, None)
+        for table_id, ids in self.leaf_ids_by_page_table.items():
             if ids is None:
-                ledger.owners.pop(owner, None)
+                row_index.leaf_ids_by_page_table.pop(table_id, None)
             else:
-                ledger.owners[owner] = ids
+                row_index.leaf_ids_by_page_table[table_id] = ids
         for uid, stored_space in self.spaces.items():
             if stored_space is None:
-                ledger.spaces.pop(uid, None)
+                row_index.spaces.pop(uid, None)
             else:
-                ledger.spaces[uid] = stored_space
+                row_index.spaces[uid] = stored_space
 
 
 def _replicated_rows(table: Table, image: RowsImage) -> Iterator[Row]:

@@ -3,8 +3,8 @@
 The caller then replays the journal from the checkpoint's index. Time and memory depend on the number of page table
 leaves and not on the amount of data, because a page is read and verified only on its first use.
 
-rows.py defines the stored rows, each of which is *sealed* with a checksum. Loading also builds the *ledger*, the index
-of those rows (ledger.py), and refills the *ballast*, the emergency reserve of disk space (ballast.py).
+rows.py defines the stored rows, each of which ends with a checksum. Loading also builds the in-memory index of those
+rows, and refills the *ballast*, the emergency reserve of disk space (ballast.py).
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ import numpy as np
 from lastgood_server.node.checkpoint.ballast import Ballast
 from lastgood_server.node.checkpoint.checkpointer import Storage
 from lastgood_server.node.checkpoint.ledger import (
-    OWNER_LIVE_STATE,
-    OWNER_SNAPSHOT,
-    OWNER_UNDO_RECORD,
-    Ledger,
-    Owner,
+    LIVE_PAGE_TABLE,
+    SNAPSHOT_PAGE_TABLE,
+    UNDO_PAGE_TABLE,
+    PageTableId,
+    RowIndex,
     SnapshotFields,
     StoredSpace,
 )
@@ -52,11 +52,11 @@ from lastgood_server.node.checkpoint.rows import (
     SpaceRow,
     WindowRow,
     adopt_leaf,
-    are_sealed,
     decode,
-    list_ids,
+    have_valid_checksums,
     seal,
     unpack_leaf,
+    unpack_leaf_ids,
     unpack_table,
     unseal,
 )
@@ -83,7 +83,7 @@ HEAP_DIRECTORY: Final = "heap"
 JOURNAL_DIRECTORY: Final = "journal"
 BALLAST_FILE: Final = "ballast"
 BALLAST_BYTES: Final = 16 << 20
-OWNER_KEY: Final = b"owner"
+INCARNATION_KEY: Final = b"owner"
 SAMPLED_PAGES: Final = 64
 DECODE_BATCH_ROWS: Final = 4_096
 MSGPACK_ARRAY32_TAG: Final = 0xDD
@@ -98,7 +98,7 @@ def open_storage(
     *,
     undo_config: UndoConfig | None = None,
     ballast_bytes: int = BALLAST_BYTES,
-    checkpoint_folder: str | None = None,
+    checkpoint_directory: str | None = None,
     owner: bytes = NO_OWNER,
     fault: Callable[[str], None] = no_fault,
     open_store: Callable[..., CheckpointBackend] = CheckpointStore,
@@ -108,7 +108,7 @@ def open_storage(
 
     If `storage.recovered` is not None, pass it to `StateMachine.restore` before any slot is allocated. `owner` is the
     incarnation (random ID) of the data directory, and files of another incarnation are rejected. LMDB needs a real
-    directory, so with a simulated disk, pass either `checkpoint_folder` or a different `open_store`. `fault` lets tests
+    directory, so with a simulated disk, pass `checkpoint_directory` or a different `open_store`. `fault` lets tests
     inject failures.
 
     Raises Corrupt for invalid data, and FailStop or OSError if the disk fails. Raises NewerLevel, before reading
@@ -118,7 +118,7 @@ def open_storage(
     root = PurePosixPath(directory)
     disk.makedirs(directory)
     with ExitStack() as cleanup:
-        store = open_store(checkpoint_folder or str(root / CHECKPOINT_DIRECTORY), TABLES, fault=fault)
+        store = open_store(checkpoint_directory or str(root / CHECKPOINT_DIRECTORY), TABLES, fault=fault)
         cleanup.callback(store.close)
         header = read_header(store)
         if header is not None:
@@ -129,10 +129,10 @@ def open_storage(
         heaps.on_disk_full(ballast.release_bytes, lambda: ballast.held_bytes)
         undo.on_disk_full(ballast.release_bytes)
         if owner != NO_OWNER:
-            _check_owner(store, owner)  # before recovery, which truncates the undo log to match the checkpoint
+            _check_incarnation(store, owner)  # before recovery, which truncates the undo log to match the checkpoint
         storage = _recover_storage(store, undo, ballast, heaps)
-        if owner != NO_OWNER and store.get(STATE, OWNER_KEY) is None:
-            store.write(lambda: [(STATE, [(OWNER_KEY, seal(OWNER_KEY, owner))])])
+        if owner != NO_OWNER and store.get(STATE, INCARNATION_KEY) is None:
+            store.write(lambda: [(STATE, [(INCARNATION_KEY, seal(INCARNATION_KEY, owner))])])
         cleanup.pop_all()  # on success, everything stays open
     return storage
 
@@ -142,30 +142,32 @@ def _recover_storage(store: CheckpointBackend, undo: UndoLog, ballast: Ballast, 
     if checkpoint is None:
         undo.truncate_to(0)
         ballast.refill()
-        return Storage(store, undo, ballast, Ledger(), None, None)
+        return Storage(store, undo, ballast, RowIndex(), None, None)
     undo.truncate_to(checkpoint.header.undo_tail)
     # The live records of the undo log are the stored pieces of all blobs (groups of undo records).
-    undo.recount(piece for pieces in checkpoint.frozen.blobs.values() for piece in without_holes(pieces))
+    undo.set_live_records(piece for pieces in checkpoint.frozen.blobs.values() for piece in without_holes(pieces))
     undo.require_headers()
     for heap in heaps.heaps.values():
         heap.rebuild()
     ballast.refill()
     header = checkpoint.header
     base = Base(header.index, header.term, header.prev_index, header.prev_term, header.digest)
-    return Storage(store, undo, ballast, checkpoint.ledger, base, checkpoint.frozen)
+    return Storage(store, undo, ballast, checkpoint.row_index, base, checkpoint.frozen)
 
 
-def _check_owner(store: CheckpointBackend, owner: bytes) -> None:
+def _check_incarnation(store: CheckpointBackend, incarnation: bytes) -> None:
     """Raises Corrupt if the checkpoint belongs to another data directory.
 
     The slot numbers in a checkpoint are meaningful only for the heaps of its own data directory.
     """
-    owner_row = store.get(STATE, OWNER_KEY)
-    if owner_row is None:
+    incarnation_row = store.get(STATE, INCARNATION_KEY)
+    if incarnation_row is None:
         return
-    stored_owner = bytes(unseal(store.path, STATE, OWNER_KEY, owner_row))
-    if stored_owner != owner:
-        raise Corrupt(store.path, 0, f"a checkpoint of incarnation {owner.hex()}", f"one of {stored_owner.hex()}")
+    stored_incarnation = bytes(unseal(store.path, STATE, INCARNATION_KEY, incarnation_row))
+    if stored_incarnation != incarnation:
+        raise Corrupt(
+            store.path, 0, f"a checkpoint of incarnation {incarnation.hex()}", f"incarnation {stored_incarnation.hex()}"
+        )
 
 
 def verify_heap_sample(heaps: HeapSet) -> None:
@@ -187,7 +189,7 @@ def verify_heap_sample(heaps: HeapSet) -> None:
 class LoadedCheckpoint:
     header: CheckpointHeader
     frozen: FrozenState
-    ledger: Ledger
+    row_index: RowIndex
 
 
 def load_checkpoint(store: CheckpointBackend, heaps: HeapSet) -> LoadedCheckpoint | None:
@@ -209,7 +211,7 @@ def read_header(store: CheckpointBackend) -> CheckpointHeader | None:
     header: CheckpointHeader = decode(unseal(store.path, STATE, HEADER_KEY, header_row), CheckpointHeader, store.path)
     if (header.checkpoint_version, header.heap_version) != (CHECKPOINT_VERSION, HEAP_VERSION):
         expected = f"checkpoint version {CHECKPOINT_VERSION}, heap version {HEAP_VERSION}"
-        raise Corrupt(store.path, 0, expected, f"{header.checkpoint_version}, {header.heap_version}")
+        raise Corrupt(store.path, 0, expected, f"versions {header.checkpoint_version} and {header.heap_version}")
     return header
 
 
@@ -219,14 +221,14 @@ class _CheckpointLoader:
     def __init__(self, store: CheckpointBackend, heaps: HeapSet) -> None:
         self.store = store
         self.heaps = heaps
-        self.ledger = Ledger()
+        self.row_index = RowIndex()
         self.leaves: dict[int, Leaf] = {}
 
     def load(self) -> LoadedCheckpoint | None:
         header = read_header(self.store)
         if header is None:
             return None
-        self.ledger.next_leaf_id = header.next_leaf_id
+        self.row_index.next_leaf_id = header.next_leaf_id
         self._load_leaves()
         snapshots = self._load_snapshots()
         retained_leaves = self._load_retained()
@@ -236,8 +238,8 @@ class _CheckpointLoader:
         for key, value in ordinary_rows:
             (uid,) = U64.unpack(key)
             row: SpaceRow = self._decode(value, SpaceRow)
-            self.ledger.spaces.setdefault(uid, StoredSpace())
-            leaves = self._load_page_table((uid, OWNER_LIVE_STATE, 0), row.leaves, row.meta.page_size)
+            self.row_index.spaces.setdefault(uid, StoredSpace())
+            leaves = self._load_page_table((uid, LIVE_PAGE_TABLE, 0), row.leaves, row.meta.page_size)
             window = self._build_window(uid, row, windows.get(uid, []), retained_leaves.get(uid, {}))
             spaces[uid] = SpaceImage(row.meta, leaves, tuple(snapshots.get(uid, ())), window)
         frozen = FrozenState(
@@ -247,24 +249,24 @@ class _CheckpointLoader:
             space_digests=packed_digests,
             tables={table.name: RowsImage(dict(self._load_replicated_table(table))) for table in REPLICATED},
         )
-        return LoadedCheckpoint(header, frozen, self.ledger)
+        return LoadedCheckpoint(header, frozen, self.row_index)
 
     # ------------------------------------------------------------ rows
 
     def _verified_rows(self, table: str) -> Iterator[tuple[bytes, memoryview]]:
-        for key, sealed_value in self.store.rows(table):
+        for key, stored_value in self.store.rows(table):
             key_bytes = bytes(key)
-            yield key_bytes, unseal(self.store.path, table, key_bytes, sealed_value)
+            yield key_bytes, unseal(self.store.path, table, key_bytes, stored_value)
 
     def _load_replicated_table(self, table: Table) -> Iterator[tuple[Any, Any]]:
         """Yields the decoded (key, row) pairs of a table. For speed, each batch is decoded as one msgpack array."""
         rows = self.store.rows(table.name)
         decode_key = table.names.decode
         while batch := list(islice(rows, DECODE_BATCH_ROWS)):
-            keys, sealed_values = zip(*batch, strict=True)
-            self._verify_checksums(table.name, keys, sealed_values)
-            array_header = MSGPACK_ARRAY_HEADER.pack(MSGPACK_ARRAY32_TAG, len(sealed_values))
-            encoded_array = b"".join([array_header, *[value[: -CRC.size] for value in sealed_values]])
+            keys, stored_values = zip(*batch, strict=True)
+            self._verify_checksums(table.name, keys, stored_values)
+            array_header = MSGPACK_ARRAY_HEADER.pack(MSGPACK_ARRAY32_TAG, len(stored_values))
+            encoded_array = b"".join([array_header, *[value[: -CRC.size] for value in stored_values]])
             decoded_rows = self._decode(encoded_array, GenericAlias(list, (table.kind,)))
             yield from zip(map(decode_key, keys), decoded_rows, strict=True)
 
@@ -283,24 +285,27 @@ class _CheckpointLoader:
                 )
             self.leaves[leaf_id] = adopt_leaf(heap, stored_leaf, leaf_id)
 
-    def _load_page_table(self, owner: Owner, raw: bytes, page_size: int | None = None) -> Leaves:
-        """Resolves a stored page table to loaded leaves, and records in the ledger that `owner` refers to them.
+    def _load_page_table(self, table_id: PageTableId, raw: bytes, page_size: int | None = None) -> Leaves:
+        """Resolves a stored page table to loaded leaves, and records in the row index that it refers to them.
 
         Raises Corrupt if a leaf is missing, or if `page_size` is given and the leaf has another page size.
         """
         leaf_numbers, packed_ids = unpack_table(raw)
         leaves: Leaves = {}
-        refs = self.ledger.leaf_refs
-        for leaf_no, leaf_id in zip(leaf_numbers, list_ids(packed_ids), strict=True):
+        refs = self.row_index.leaf_refs
+        for leaf_no, leaf_id in zip(leaf_numbers, unpack_leaf_ids(packed_ids), strict=True):
             leaf = self.leaves.get(leaf_id)
             if leaf is None or (page_size is not None and leaf.heap.page_size != page_size):
                 location = f"{self.store.path}#{LEAF}/{leaf_id}"
                 raise Corrupt(
-                    location, 0, f"leaf {leaf_no} of {owner}", "no such leaf" if leaf is None else "another size"
+                    location,
+                    0,
+                    f"leaf {leaf_no} of page table {table_id}",
+                    "no such leaf" if leaf is None else "a leaf with a different page size",
                 )
             leaves[leaf_no] = leaf
             refs[leaf_id] = refs.get(leaf_id, 0) + 1
-        self.ledger.owners[owner] = packed_ids
+        self.row_index.leaf_ids_by_page_table[table_id] = packed_ids
         return leaves
 
     # ------------------------------------------------------------ spaces, snapshots and undo windows
@@ -343,10 +348,10 @@ class _CheckpointLoader:
             spaces.update(zip(uids, packed_spaces, strict=True))
         return DigestTable(np.array(summary.uids, np.uint64), b"".join(digests)), summary, ordinary_rows
 
-    def _verify_checksums(self, table: str, keys: Sequence[bytes], sealed_values: Sequence[bytes]) -> None:
+    def _verify_checksums(self, table: str, keys: Sequence[bytes], stored_values: Sequence[bytes]) -> None:
         """Verifies a batch of rows, three times as fast as one by one. Raises Corrupt for the first invalid row."""
-        if not are_sealed(keys, sealed_values):
-            for key, value in zip(keys, sealed_values, strict=True):
+        if not have_valid_checksums(keys, stored_values):
+            for key, value in zip(keys, stored_values, strict=True):
                 unseal(self.store.path, table, key, value)
 
     def _adopt_slots(self, heap: Heap, slots: U32, page_digests: U8) -> None:
@@ -363,8 +368,8 @@ class _CheckpointLoader:
             uid, snapshot_id = U64_PAIR.unpack(key)
             row: SnapshotRow = self._decode(value, SnapshotRow)
             fields: SnapshotFields = (frozenset(row.meta.facts.pins), row.meta.root)
-            self.ledger.spaces.setdefault(uid, StoredSpace()).snapshots[snapshot_id] = fields
-            leaves = self._load_page_table((uid, OWNER_SNAPSHOT, snapshot_id), row.leaves)
+            self.row_index.spaces.setdefault(uid, StoredSpace()).snapshots[snapshot_id] = fields
+            leaves = self._load_page_table((uid, SNAPSHOT_PAGE_TABLE, snapshot_id), row.leaves)
             snapshots_by_uid.setdefault(uid, []).append(SnapshotImage(row.meta, leaves))
         return snapshots_by_uid
 
@@ -373,8 +378,8 @@ class _CheckpointLoader:
         leaves_by_uid: dict[int, dict[int, Leaves]] = {}
         for key, value in self._verified_rows(RETAINED):
             uid, lvc = U64_PAIR.unpack(key)
-            self.ledger.spaces.setdefault(uid, StoredSpace()).retained.add(lvc)
-            leaves_by_uid.setdefault(uid, {})[lvc] = self._load_page_table((uid, OWNER_UNDO_RECORD, lvc), bytes(value))
+            self.row_index.spaces.setdefault(uid, StoredSpace()).retained.add(lvc)
+            leaves_by_uid.setdefault(uid, {})[lvc] = self._load_page_table((uid, UNDO_PAGE_TABLE, lvc), bytes(value))
         return leaves_by_uid
 
     def _load_windows(self) -> dict[int, list[tuple[int, WindowRow]]]:
@@ -383,7 +388,7 @@ class _CheckpointLoader:
         for key, value in self._verified_rows(WINDOW):
             uid, first_lvc = U64_PAIR.unpack(key)
             row: WindowRow = self._decode(value, WindowRow)
-            self.ledger.spaces.setdefault(uid, StoredSpace()).chunks.append((first_lvc, row.rows))
+            self.row_index.spaces.setdefault(uid, StoredSpace()).chunks.append((first_lvc, row.rows))
             chunks_by_uid.setdefault(uid, []).append((first_lvc, row))
         return chunks_by_uid
 

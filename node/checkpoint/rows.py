@@ -1,6 +1,6 @@
 """The binary format of the checkpoint's keys and values (see "Checkpoint" in docs/internals/format.md).
 
-LMDB has no checksums, so every value is *sealed*: it ends with a CRC-32 of its key and content. Page tables refer to
+LMDB has no checksums, so every value ends with a CRC-32 of its key and content. Page tables refer to
 leaves by id, so a leaf that many snapshots share is stored only once.
 """
 
@@ -42,7 +42,7 @@ U64: Final = Layout(">Q")
 U64_PAIR: Final = Layout(">QQ")
 CRC: Final = Layout(">I")
 LEAF_HEADER: Final = Layout(">BBHI")  # page_shift codec pages block_bytes
-invariant(LEAF_HEADER.size == 8, "docs/internals/format.md, table checkpoint leaf", size=LEAF_HEADER.size)
+invariant(LEAF_HEADER.size == 8, "LEAF_HEADER must match docs/internals/format.md", size=LEAF_HEADER.size)
 RAW_BLOCK: Final = 0
 LZ4_BLOCK: Final = 1
 
@@ -107,11 +107,11 @@ def seal(key: bytes, value: bytes) -> bytes:
     return value + CRC.pack(crc32(value, crc32(key)))
 
 
-def unseal(path: str, table: str, key: bytes, sealed_value: bytes) -> memoryview:
+def unseal(path: str, table: str, key: bytes, stored_value: bytes) -> memoryview:
     """Verifies and removes a value's checksum. Raises Corrupt with the table and key."""
-    if len(sealed_value) < CRC.size:
-        raise Corrupt(f"{path}#{table}/{key.hex()}", 0, "a checksum", f"{len(sealed_value)} bytes")
-    view = memoryview(sealed_value)
+    if len(stored_value) < CRC.size:
+        raise Corrupt(f"{path}#{table}/{key.hex()}", 0, "a checksum", f"{len(stored_value)} bytes")
+    view = memoryview(stored_value)
     value = view[: -CRC.size]
     (expected_crc,) = CRC.unpack(view[-CRC.size :])
     actual_crc = crc32(value, crc32(key))
@@ -120,16 +120,16 @@ def unseal(path: str, table: str, key: bytes, sealed_value: bytes) -> memoryview
     return value
 
 
-def are_sealed(keys: Sequence[bytes], sealed_values: Sequence[bytes]) -> bool:
+def have_valid_checksums(keys: Sequence[bytes], stored_values: Sequence[bytes]) -> bool:
     """Returns whether all rows have valid checksums.
 
     To avoid copying each value, the CRC is computed over its trailing checksum too. For an intact row the result (the
     *residue*) depends only on that checksum, so it can be looked up in tables.
     """
-    checksums = b"".join(map(_get_checksum, sealed_values))
-    if len(checksums) != CRC.size * len(sealed_values):
+    checksums = b"".join(map(_get_checksum, stored_values))
+    if len(checksums) != CRC.size * len(stored_values):
         return False
-    residues = np.fromiter(map(crc32, sealed_values, map(crc32, keys)), np.uint32, len(sealed_values))
+    residues = np.fromiter(map(crc32, stored_values, map(crc32, keys)), np.uint32, len(stored_values))
     checksum_bytes = np.frombuffer(checksums, np.uint8).reshape(-1, CRC.size)
     for byte_index, residue_table in enumerate(_RESIDUE_TABLES):
         residues ^= residue_table[checksum_bytes[:, byte_index]]
@@ -173,20 +173,20 @@ def unpack_table(raw: bytes) -> tuple[list[int], bytes]:
     return np.frombuffer(raw, "<u4", count).tolist(), bytes(raw[4 * count :])
 
 
-def list_ids(ids: bytes) -> list[int]:
+def unpack_leaf_ids(ids: bytes) -> list[int]:
     """Decodes leaf ids."""
     return [leaf_id for (leaf_id,) in _LEAF_ID.iter_unpack(ids)]
 
 
-def changed_ids(old: bytes, new: bytes) -> tuple[list[int], list[int]]:
+def diff_leaf_ids(old: bytes, new: bytes) -> tuple[list[int], list[int]]:
     """Compares the encoded leaf ids of two page tables, neither with duplicates. Returns (added ids, removed ids)."""
     if old == new:
         return [], []
     if not old:
-        return list_ids(new), []
+        return unpack_leaf_ids(new), []
     if len(new) <= 8 * SMALL_TABLE_LEAVES and len(old) <= 8 * SMALL_TABLE_LEAVES:
-        old_ids = set(list_ids(old))
-        new_ids = set(list_ids(new))
+        old_ids = set(unpack_leaf_ids(old))
+        new_ids = set(unpack_leaf_ids(new))
         return list(new_ids - old_ids), list(old_ids - new_ids)
     old_array = np.frombuffer(old, "<u8")
     new_array = np.frombuffer(new, "<u8")

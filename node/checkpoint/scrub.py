@@ -18,6 +18,7 @@ from lastgood_server.node.checkpoint.checkpointer import Checkpointer
 from lastgood_server.node.checkpoint.rows import LEAF, TABLES, U64, StoredLeaf, unpack_leaf, unseal
 from lastgood_server.node.pages.digest import DIGEST_BYTES, LEAF_PAGES, leaf_digest, zero_page_digest
 from lastgood_server.node.pages.heap import HASHED, U32, Heap, HeapSet
+from lastgood_server.node.pages.page_table import SLOTS_OFFSET
 from lastgood_server.node.pages.slot_verification import verify_slots
 from lastgood_server.node.undo.record import without_holes
 from lastgood_server.node.undo.window import UndoBook
@@ -166,45 +167,47 @@ _RecordLocation = tuple[File, int, int]  # file, offset, and the salt that seeds
 
 
 def undo_steps(
-    get_book: Callable[[], UndoBook], undo: UndoLog, report: ScrubReport, on_corrupt: Callable[[int, Corrupt], None]
+    get_undo_index: Callable[[], UndoBook],
+    undo: UndoLog,
+    report: ScrubReport,
+    on_corrupt: Callable[[int, Corrupt], None],
 ) -> Steps:
     """Verifies every live record of the undo log. Calls `on_corrupt(blob_no, error)` for each corrupt record.
 
-    `get_book` returns the current index of undo records, which a snapshot transfer may replace during the pass.
+    `get_undo_index` returns the current index of undo records, which a snapshot transfer may replace during the pass.
     """
     batch: list[_RecordRef] = []
     batch_bytes = 0
-    for blob_no in list(get_book().blobs):
-        blob = get_book().blobs.get(blob_no)
+    for blob_no in list(get_undo_index().blobs):
+        blob = get_undo_index().blobs.get(blob_no)
         if blob is None:
             continue
-        # A hole is a part of a blob that is no longer stored, because its records were evicted.
         batch += [(blob_no, position, size) for position, size in without_holes(blob.pieces)]
         batch_bytes += blob.stored_bytes
         if batch_bytes >= STEP_BYTES:
-            yield _undo_step(get_book, undo, batch, report, on_corrupt)
+            yield _undo_step(get_undo_index, undo, batch, report, on_corrupt)
             batch = []
             batch_bytes = 0
     if batch:
-        yield _undo_step(get_book, undo, batch, report, on_corrupt)
+        yield _undo_step(get_undo_index, undo, batch, report, on_corrupt)
 
 
 def _undo_step(
-    get_book: Callable[[], UndoBook],
+    get_undo_index: Callable[[], UndoBook],
     undo: UndoLog,
     records: list[_RecordRef],
     report: ScrubReport,
     on_corrupt: Callable[[int, Corrupt], None],
 ) -> ScrubStep:
     # A record may have been released since it was listed, and its segment may have been dropped.
-    live_records = [record for record in records if _is_live(get_book(), record)]
+    live_records = [record for record in records if _is_live(get_undo_index(), record)]
     locations = [undo.locate(position) for _, position, _ in live_records]
 
     def finish(suspect_records: list[_RecordRef]) -> None:
         report.undo_records += len(live_records)
         report.undo_bytes += sum(size for _, _, size in live_records)
         for record in suspect_records:
-            if not _is_live(get_book(), record):
+            if not _is_live(get_undo_index(), record):
                 continue
             blob_no, position, size = record
             try:
@@ -218,9 +221,9 @@ def _undo_step(
     return ScrubStep(partial(_find_suspect_records, live_records, locations), finish)
 
 
-def _is_live(book: UndoBook, record: _RecordRef) -> bool:
+def _is_live(undo_index: UndoBook, record: _RecordRef) -> bool:
     blob_no, position, size = record
-    blob = book.blobs.get(blob_no)
+    blob = undo_index.blobs.get(blob_no)
     return blob is not None and (position, size) in blob.pieces
 
 
@@ -245,10 +248,10 @@ def _is_readable(record: _RecordRef, location: _RecordLocation | None) -> bool:
 
 
 def row_steps(checkpointer: Checkpointer, report: ScrubReport, on_corrupt: Callable[[Corrupt], None]) -> Steps:
-    """Checks every row of the checkpoint, and that all leaves in its in-memory index (the ledger) are stored."""
+    """Checks every row of the checkpoint, and that all leaves in its in-memory index are stored."""
     store = checkpointer.storage.store
-    initial_leaf_ids = set(checkpointer.storage.ledger.leaf_refs)
-    ledger = checkpointer.storage.ledger
+    initial_leaf_ids = set(checkpointer.storage.row_index.leaf_refs)
+    row_index = checkpointer.storage.row_index
     seen_leaf_ids: set[int] = set()
     finished_batches: list[_RowBatchResult] = []
 
@@ -268,15 +271,17 @@ def row_steps(checkpointer: Checkpointer, report: ScrubReport, on_corrupt: Calla
             report.rows += batch.row_count
             report.row_bytes += batch.nbytes
             seen_leaf_ids |= batch.leaf_ids
-            for error in batch.damages:
+            for error in batch.errors:
                 report.damages.append(error)
                 on_corrupt(error)
             if batch.last_key is None:
                 break
             key = batch.last_key
-    if ledger is checkpointer.storage.ledger:  # a snapshot transfer or a rewrite of the file replaces the ledger
-        # A leaf that was in the ledger both before and after the pass must have a row.
-        for leaf_id in sorted((initial_leaf_ids & ledger.leaf_refs.keys()) - seen_leaf_ids):
+    if (
+        row_index is checkpointer.storage.row_index
+    ):  # a snapshot transfer or a rewrite of the file replaces the row index
+        # A leaf that was in the row index both before and after the pass must have a row.
+        for leaf_id in sorted((initial_leaf_ids & row_index.leaf_refs.keys()) - seen_leaf_ids):
             error = Corrupt(f"{store.path}#{LEAF}/{leaf_id}", 0, "a leaf", "no such row")
             report.damages.append(error)
             on_corrupt(error)
@@ -289,7 +294,7 @@ class _RowBatchResult(NamedTuple):
     row_count: int
     nbytes: int
     leaf_ids: set[int]
-    damages: list[Corrupt]
+    errors: list[Corrupt]
 
 
 def _verify_row_batch(checkpointer: Checkpointer, table: str, after_key: bytes | None) -> _RowBatchResult:
@@ -301,10 +306,10 @@ def _verify_row_batch(checkpointer: Checkpointer, table: str, after_key: bytes |
         rows = store.rows_after(table, after_key, STEP_BYTES)
     except Corrupt as error:
         return _RowBatchResult(None, 0, 0, leaf_ids, [error])
-    for row_key, sealed_value in rows:
-        nbytes += len(row_key) + len(sealed_value)
+    for row_key, stored_value in rows:
+        nbytes += len(row_key) + len(stored_value)
         try:
-            value = unseal(store.path, table, row_key, sealed_value)
+            value = unseal(store.path, table, row_key, stored_value)
             if table == LEAF:
                 location = f"{store.path}#{LEAF}/{row_key.hex()}"
                 check_leaf(location, unpack_leaf(value, location))
@@ -317,8 +322,7 @@ def _verify_row_batch(checkpointer: Checkpointer, table: str, after_key: bytes |
 
 def check_leaf(location: str, leaf: StoredLeaf) -> None:
     """Raises Corrupt unless the digest of a stored leaf matches the digests of its pages."""
-    # In a leaf's block, the slot numbers follow the 8-byte versions of all pages.
-    slots = np.frombuffer(leaf.block, np.uint32, LEAF_PAGES, 8 * LEAF_PAGES)
+    slots = np.frombuffer(leaf.block, np.uint32, LEAF_PAGES, SLOTS_OFFSET)
     digests = np.empty((LEAF_PAGES, DIGEST_BYTES), np.uint8)
     digests[:] = np.frombuffer(zero_page_digest(leaf.page_size), np.uint8)
     digests[slots != 0] = leaf.digests

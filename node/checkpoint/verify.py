@@ -35,8 +35,8 @@ from lastgood_server.node.checkpoint.rows import (
     SpaceRow,
     WindowRow,
     decode,
-    list_ids,
     unpack_leaf,
+    unpack_leaf_ids,
     unpack_table,
     unseal,
 )
@@ -59,7 +59,7 @@ from lastgood_server.wal.undo_log import UndoConfig, UndoLog
 
 @dataclass
 class VerifyReport(ScrubReport):
-    """The result of an offline check. The data is intact if `damages` is empty; a torn journal tail is not an error."""
+    """The result of an offline check. The data is intact if there are no errors; a torn journal tail is not one."""
 
     checkpoint_index: int = 0
     torn: TornTail | None = None  # an incomplete write at the end of the journal
@@ -134,10 +134,10 @@ class _Verifier:
         store = self._store
         if store is None:
             return
-        for key, sealed_value in store.rows(table):
+        for key, stored_value in store.rows(table):
             self.report.rows += 1
             try:
-                yield key, unseal(store.path, table, key, sealed_value)
+                yield key, unseal(store.path, table, key, stored_value)
             except Corrupt as error:
                 self.report.damages.append(error)
 
@@ -195,12 +195,12 @@ class _Verifier:
         """Checks that all leaves of a page table exist. Returns their sorted (leaf number, digest) pairs."""
         leaf_numbers, packed_ids = unpack_table(raw)
         leaf_digests = []
-        for leaf_no, leaf_id in zip(leaf_numbers, list_ids(packed_ids), strict=True):
+        for leaf_no, leaf_id in zip(leaf_numbers, unpack_leaf_ids(packed_ids), strict=True):
             leaf = self._leaves.get(leaf_id)
             if leaf is None:
                 raise Corrupt(path, 0, f"leaf {leaf_id} at {leaf_no}", "no such leaf")
             if page_size is not None and leaf.page_size != page_size:
-                raise Corrupt(path, 0, f"leaf {leaf_id} at {leaf_no}", "another size")
+                raise Corrupt(path, 0, f"leaf {leaf_id} at {leaf_no}", "a leaf with a different page size")
             leaf_digests.append((leaf_no, leaf.digest))
         return sorted(leaf_digests)
 
@@ -231,7 +231,7 @@ class _Verifier:
         if row.meta.root is None:
             return
         _, packed_ids = unpack_table(row.leaves)
-        page_sizes = {self._leaves[leaf_id].page_size for leaf_id in list_ids(packed_ids)}
+        page_sizes = {self._leaves[leaf_id].page_size for leaf_id in unpack_leaf_ids(packed_ids)}
         page_size = page_sizes.pop() if page_sizes else self._page_size_of(uid, path)
         self._verify_root(path, page_size, row.meta, leaf_digests)
 
@@ -249,10 +249,10 @@ class _Verifier:
     def _page_size_of(self, uid: int, path: str) -> int:
         store = self._store
         key = U64.pack(uid)
-        sealed_value = store.get(SPACE, key) if store is not None else None
-        if store is None or sealed_value is None:
+        stored_value = store.get(SPACE, key) if store is not None else None
+        if store is None or stored_value is None:
             raise Corrupt(path, 0, f"space {uid}", "no such row")
-        row: SpaceRow = decode(unseal(store.path, SPACE, key, sealed_value), SpaceRow, path)
+        row: SpaceRow = decode(unseal(store.path, SPACE, key, stored_value), SpaceRow, path)
         return row.meta.page_size
 
     def _verify_retained_leaves(self, path: str, _key: bytes, value: memoryview) -> None:
@@ -273,12 +273,12 @@ class _Verifier:
         if not blobs:
             return
         if not self.disk.exists(directory):
-            self.report.damages.append(Corrupt(directory, 0, "an undo log", "no folder"))
+            self.report.damages.append(Corrupt(directory, 0, "an undo log", "no directory"))
             return
         log = UndoLog.open(self.disk, directory, UndoConfig())
-        book = UndoBook(log, StateLimits())
-        book.blobs = blobs
-        for step in undo_steps(lambda: book, log, self.report, lambda _blob, _error: None):
+        undo_index = UndoBook(log, StateLimits())
+        undo_index.blobs = blobs
+        for step in undo_steps(lambda: undo_index, log, self.report, lambda _blob, _error: None):
             if step is not None:
                 step.finish(step.read_data())
         log.close()
@@ -354,7 +354,7 @@ def _diagnose_frame(scan: SegmentScan) -> Corrupt:
         read_payload(scan.bytes[scan.end :], scan.path, scan.end, scan.header.salt)
     except Corrupt as error:
         return error
-    return Corrupt(scan.path, scan.end, f"frame {scan.next_seq}", "a frame with another number")
+    return Corrupt(scan.path, scan.end, f"frame {scan.next_seq}", "a frame with a different sequence number")
 
 
 def _skip_to_intact_frame(scan: SegmentScan) -> bool:

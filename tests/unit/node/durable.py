@@ -51,7 +51,7 @@ class DurableNode:
         *,
         disk=None,
         fault: Callable[[str], None] = no_fault,
-        checkpoint_folder=None,
+        checkpoint_directory=None,
         limits: StateLimits = LIMITS,
         build: Build = THIS_BUILD,
         level: int = LEVEL,
@@ -64,7 +64,7 @@ class DurableNode:
         self.heaps = HeapSet(self.disk, f"{folder}/heap", **HEAP_OPTIONS)
         self.storage = open_storage(
             self.disk, folder, self.heaps, undo_config=UNDO, ballast_bytes=0, fault=fault,
-            checkpoint_folder=checkpoint_folder, build=build, owner=owner,
+            checkpoint_directory=checkpoint_directory, build=build, owner=owner,
         )  # fmt: skip
         self.machine = StateMachine(
             heaps=self.heaps,

@@ -101,7 +101,7 @@ def test_page_with_a_wrong_digest_is_rejected():
 
 def test_released_leaves_are_collected_over_several_ticks(monkeypatch):
     """Those of 50 GiB took a third of a second in one."""
-    monkeypatch.setattr("lastgood_server.node.pages.heap.COLLECTED_LEAVES", 1)
+    monkeypatch.setattr("lastgood_server.node.pages.heap.COLLECT_BATCH_LEAVES", 1)
     rig, right = rotten(1)
     bench = Bench(rig, n2=finder(story()))
     meet(rig)

@@ -197,7 +197,7 @@ def digests_of(pages):
 
 def test_slots_of_unused_leaves_are_freed_over_several_ticks(world, monkeypatch):
     """A state that an install has just replaced leaves very many, and the next install looks for room."""
-    monkeypatch.setattr("lastgood_server.node.pages.heap.COLLECTED_LEAVES", 1)
+    monkeypatch.setattr("lastgood_server.node.pages.heap.COLLECT_BATCH_LEAVES", 1)
     node = world.node().open()
     heap = node.heaps.get(4096)
     for row in heap.take(20 * 256).reshape(-1, 256):

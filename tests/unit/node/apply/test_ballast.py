@@ -49,7 +49,7 @@ def test_undo_record_uses_the_ballast_on_a_full_disk(tmp_path: Any) -> None:
     heaps = HeapSet(disk, "/n/heap")
     opened = open_storage(
         disk, "/n", heaps, undo_config=UndoConfig(segment_bytes=1 << 20), ballast_bytes=1 << 20,
-        checkpoint_folder=str(tmp_path),
+        checkpoint_directory=str(tmp_path),
     )  # fmt: skip
     undo, ballast = opened.undo, opened.ballast
     undo.append(b"x" * 1_000_000)

@@ -8,9 +8,9 @@ import pytest
 
 from lastgood_server.chaos.sim.disk import SimDisk, SimFile
 from lastgood_server.node.checkpoint.ballast import Ballast
-from lastgood_server.node.checkpoint.ledger import Ledger
+from lastgood_server.node.checkpoint.ledger import RowIndex
 from lastgood_server.node.checkpoint.recovery import load_checkpoint
-from lastgood_server.node.checkpoint.rows import CHECKPOINT_VERSION, LEAF, TABLES, list_ids
+from lastgood_server.node.checkpoint.rows import CHECKPOINT_VERSION, LEAF, TABLES, unpack_leaf_ids
 from lastgood_server.node.checkpoint.store import CheckpointDiskFull, CheckpointStore
 from lastgood_server.node.log.commands import (
     CreateSpaceOp,
@@ -78,7 +78,7 @@ def test_state_survives_power_failure_at_every_checkpoint_step(tmp_path, step):
         if armed and found == step:
             raise Cut
 
-    node = DurableNode("/n", log, disk=disk, fault=fault, checkpoint_folder=str(tmp_path / "lmdb"))
+    node = DurableNode("/n", log, disk=disk, fault=fault, checkpoint_directory=str(tmp_path / "lmdb"))
     for life in range(5):
         armed = False
         for _ in range(12):
@@ -97,10 +97,13 @@ def test_state_survives_power_failure_at_every_checkpoint_step(tmp_path, step):
         disk.restart(keep=0.5, torn=0.5)
         node.close()
         armed = False
-        node = DurableNode("/n", log, disk=disk, fault=fault, checkpoint_folder=str(tmp_path / "lmdb"))
+        node = DurableNode("/n", log, disk=disk, fault=fault, checkpoint_directory=str(tmp_path / "lmdb"))
         committed = STEPS.index(step) >= STEPS.index("committed")
         assert node.storage.base.index == (base + 12 if committed else base)
-        same(node, DurableNode(f"/fresh{life}", list(log), disk=disk, checkpoint_folder=str(tmp_path / f"fresh{life}")))
+        same(
+            node,
+            DurableNode(f"/fresh{life}", list(log), disk=disk, checkpoint_directory=str(tmp_path / f"fresh{life}")),
+        )
     node.close()
 
 
@@ -111,7 +114,7 @@ def test_power_failure_check_detects_missing_sync(tmp_path):
         random_log = RandomLog(seed).start()
         log = []
         disk = SimDisk(seed)
-        node = DurableNode("/n", log, disk=disk, checkpoint_folder=str(tmp_path / f"lmdb{seed}"))
+        node = DurableNode("/n", log, disk=disk, checkpoint_directory=str(tmp_path / f"lmdb{seed}"))
         node.heaps.sync = lambda: None
         node.storage.undo.sync = lambda mark: None
         for _ in range(30):
@@ -121,7 +124,7 @@ def test_power_failure_check_detects_missing_sync(tmp_path):
         disk.restart(keep=0, torn=0)
         node.close()
         try:
-            node = DurableNode("/n", log, disk=disk, checkpoint_folder=str(tmp_path / f"lmdb{seed}"))
+            node = DurableNode("/n", log, disk=disk, checkpoint_directory=str(tmp_path / f"lmdb{seed}"))
             everything(node)
         except Exception:
             found += 1
@@ -260,7 +263,7 @@ def test_full_disk_keeps_previous_checkpoint_and_next_one_is_complete(tmp_path):
 
 def test_a_failed_sync_ends_the_process(tmp_path):
     disk = SimDisk()
-    node = DurableNode("/n", [], disk=disk, checkpoint_folder=str(tmp_path / "lmdb"))
+    node = DurableNode("/n", [], disk=disk, checkpoint_directory=str(tmp_path / "lmdb"))
     node.apply(CreateSpaceOp("a"), write("a", 0, b"x"), now_ms=1)
     disk.fail_sync = lambda path: "heap" in path
     assert node.checkpointer.start()
@@ -271,7 +274,7 @@ def test_a_failed_sync_ends_the_process(tmp_path):
 
 def test_write_back_error_is_fatal_even_if_sync_would_succeed(tmp_path, monkeypatch):
     """The kernel reports it once: to whoever asks first."""
-    node = DurableNode("/n", [], disk=SimDisk(), checkpoint_folder=str(tmp_path / "lmdb"))
+    node = DurableNode("/n", [], disk=SimDisk(), checkpoint_directory=str(tmp_path / "lmdb"))
     node.apply(CreateSpaceOp("a"), write("a", 0, b"x"), now_ms=1)
 
     def fails(file, offset, nbytes, wait):
@@ -382,19 +385,19 @@ def test_undo_window_is_recovered_from_its_chunks(tmp_path):
     for number in range(90):
         node.apply(write("a", 0, b"%d" % number), now_ms=1)
         node.checkpoint()
-        pieces = node.storage.ledger.spaces[1].chunks
+        pieces = node.storage.row_index.spaces[1].chunks
         assert len(pieces) <= 33 and sum(rows for _, rows in pieces) <= 33 + 20
-    ledger = node.storage.ledger
+    row_index = node.storage.row_index
     node.close()
     again = DurableNode(str(tmp_path / "n"), log)
     assert [row.log_seq for row in again.machine.wal("a", limit=100)] == list(range(72, 92))
-    assert facts(again.storage.ledger) == facts(ledger)
+    assert facts(again.storage.row_index) == facts(row_index)
 
 
-def facts(ledger: Ledger) -> tuple[object, ...]:
-    spaces = {uid: (space.snapshots, space.retained, space.chunks) for uid, space in ledger.spaces.items()}
-    owners = {owner: sorted(list_ids(ids)) for owner, ids in ledger.owners.items()}
-    return ledger.next_leaf_id, ledger.leaf_refs, owners, spaces
+def facts(row_index: RowIndex) -> tuple[object, ...]:
+    spaces = {uid: (space.snapshots, space.retained, space.chunks) for uid, space in row_index.spaces.items()}
+    owners = {owner: sorted(unpack_leaf_ids(ids)) for owner, ids in row_index.leaf_ids_by_page_table.items()}
+    return row_index.next_leaf_id, row_index.leaf_refs, owners, spaces
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -406,7 +409,7 @@ def test_ledger_matches_stored_rows(tmp_path, seed):
             random_log.step(node)
         node.checkpoint()
         loaded = load_checkpoint(node.storage.store, node.heaps)
-        assert facts(loaded.ledger) == facts(node.storage.ledger)
+        assert facts(loaded.row_index) == facts(node.storage.row_index)
         del loaded
 
 

@@ -22,6 +22,6 @@ def test_foreign_checkpoint_leaves_the_undo_log_intact(tmp_path):
 
     foreign_checkpoint = str(tmp_path / "other" / CHECKPOINT_DIRECTORY)
     with pytest.raises(Corrupt, match="a checkpoint of incarnation"):
-        DurableNode(directory, log, owner=owner, checkpoint_folder=foreign_checkpoint)
+        DurableNode(directory, log, owner=owner, checkpoint_directory=foreign_checkpoint)
 
     same(DurableNode(directory, log, owner=owner), DurableNode(str(tmp_path / "replayed"), list(log)))

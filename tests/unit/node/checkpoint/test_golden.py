@@ -19,7 +19,7 @@ from lastgood_server.node.checkpoint.rows import (
     RAW_BLOCK,
     SPACE,
     TABLES,
-    are_sealed,
+    have_valid_checksums,
     pack_leaf,
     seal,
     unpack_leaf,
@@ -271,8 +271,8 @@ def test_packed_space_matches_documented_layout(tmp_path):
 def test_row_checksum_detects_any_flipped_bit(key, value, data):
     stored = bytearray(seal(key, value))
     assert unseal("p", "t", key, bytes(stored)) == value
-    assert are_sealed([key, key], [bytes(stored), bytes(stored)])
+    assert have_valid_checksums([key, key], [bytes(stored), bytes(stored)])
     stored[data.draw(st.integers(0, len(stored) - 1))] ^= 1 << data.draw(st.integers(0, 7))
     with pytest.raises(Corrupt):
         unseal("p", "t", key, bytes(stored))
-    assert not are_sealed([key, key], [seal(key, value), bytes(stored)])
+    assert not have_valid_checksums([key, key], [seal(key, value), bytes(stored)])

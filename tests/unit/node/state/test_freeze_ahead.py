@@ -12,7 +12,7 @@ import lastgood_server.node.state.freeze
 import lastgood_server.node.state.freeze_ahead
 from lastgood_server.node.log.commands import CreateSpaceOp, DeleteSpaceOp, Key, OpenSessionOp, Seat, Tick, Tx
 from lastgood_server.node.log.levels import FAIR_EVICTION
-from lastgood_server.node.pages.heap import COLLECTED_LEAVES
+from lastgood_server.node.pages.heap import COLLECT_BATCH_LEAVES
 from lastgood_server.node.state import idempotency
 from tests.compat.random_log import RandomLog
 from tests.tiers import slow_after
@@ -187,7 +187,7 @@ def test_garbage_collector_does_not_track_blobs(tmp_path):
     for _ in range(2):  # it forgets tuples of numbers as it meets them, those around them the next time
         gc.collect()
     (blob,) = here.machine.registry.undo_book.blobs.values()
-    assert not gc.is_tracked(blob) and not gc.is_tracked(blob.others)
+    assert not gc.is_tracked(blob) and not gc.is_tracked(blob.later_pieces)
 
 
 def test_slots_of_released_leaves_are_freed_in_batches(tmp_path):
@@ -196,11 +196,11 @@ def test_slots_of_released_leaves_are_freed_in_batches(tmp_path):
     here = DurableNode(str(tmp_path / "n"), [])
     here.apply(CreateSpaceOp("a"), now_ms=1)
     heap = here.machine.registry.by_name["a"].heap
-    for _ in range(10 * COLLECTED_LEAVES):
+    for _ in range(10 * COLLECT_BATCH_LEAVES):
         heap.released.append(bytearray(4096))
     heap.collect_some()
-    assert len(heap.released) == 9 * COLLECTED_LEAVES
+    assert len(heap.released) == 9 * COLLECT_BATCH_LEAVES
     heap.collect(heap.free_slots)
-    assert len(heap.released) == 9 * COLLECTED_LEAVES
+    assert len(heap.released) == 9 * COLLECT_BATCH_LEAVES
     heap.collect()
     assert not heap.released

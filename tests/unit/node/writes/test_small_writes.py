@@ -117,7 +117,7 @@ def test_shrinking_state_logs_only_the_truncated_bytes(tmp_path, monkeypatch, sm
 def test_history_of_shrinking_states_survives_a_power_cut(tmp_path, seed):
     """Before, during and after a checkpoint: the undo log is cut back to it, and made again from the journal."""
     rng, states, log, disk = Random(seed), [b""], [], SimDisk(seed)
-    options = {"disk": disk, "checkpoint_folder": str(tmp_path), "limits": StateLimits()}
+    options = {"disk": disk, "checkpoint_directory": str(tmp_path), "limits": StateLimits()}
     node = DurableNode("/n", log, **options)
     node.apply(CreateSpaceOp("room"), now_ms=0)
     for number in range(150):

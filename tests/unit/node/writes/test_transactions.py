@@ -341,7 +341,7 @@ def test_a_rollback_of_a_large_space_leaves_the_windows_of_others_alone():
 
 @pytest.mark.parametrize("staged", [False, True])
 def test_eviction_for_a_large_undo_record_proceeds_incrementally(monkeypatch, staged):
-    monkeypatch.setattr(window, "EVICTED_MAX", 10)
+    monkeypatch.setattr(window, "EVICTED_RECORDS_MAX", 10)
     monkeypatch.setattr(window, "SLICE_RECORDS", 10)
     # Later levels finish the eviction within the entry, as staged transactions always did.
     level = LEVEL if staged else EVICT_AT_ENTRY_END - 1
