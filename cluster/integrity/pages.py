@@ -40,7 +40,7 @@ REFERENCES_MAX: Final = 64  # per slot
 REMEDY: Final = (
     "start a node that has the page, or restore the affected data from a backup; all other data remains available"
 )
-DOES_NOT_HAVE: Final = "does not have it"
+MISS_ERROR_SUFFIX: Final = "does not have it"
 # A page is considered unobtainable once it reaches either of these two limits.
 UNANIMOUS_MISSES_MAX: Final = 3
 MISSES_MAX: Final = 20  # this takes a minute or two, and a peer that is offline for that long may never return
@@ -88,7 +88,7 @@ class RepairCounts:
     requests: int = 0
 
 
-class Repairer:
+class PageRepairer:
     """Repairs the corrupt pages of this node. All methods but `report_corrupt_slot` run on the event loop."""
 
     def __init__(
@@ -247,7 +247,7 @@ class Repairer:
                 page.slot: data for page, data in zip(missing_pages, contents, strict=True) if data is not None
             }
             if len(data_by_slot) < len(missing_pages):
-                errors.append(f"{peer.id} {DOES_NOT_HAVE}")
+                errors.append(f"{peer.id} {MISS_ERROR_SUFFIX}")
             if data_by_slot:
                 await self._restore(heap, data_by_slot, errors)
             repaired_pages = [
@@ -307,7 +307,7 @@ class Repairer:
 
     def _record_failure(self, page: CorruptPage, errors: list[str]) -> None:
         page.failed_rounds += 1
-        miss_flags = [error.endswith(DOES_NOT_HAVE) for error in errors]
+        miss_flags = [error.endswith(MISS_ERROR_SUFFIX) for error in errors]
         if any(miss_flags):
             page.misses += 1
             if all(miss_flags):
@@ -340,7 +340,7 @@ class Repairer:
 def _build_request_rows(pages: list[CorruptPage]) -> np.ndarray:
     """Builds a frames.REPAIR_REQUEST_ROW for each page.
 
-    Each round uses another reference as a hint for finding the page.
+    A row names one use of the page, which tells the peer where to look for it. Each round tries a different use.
     """
     rows = np.zeros(len(pages), frames.REPAIR_REQUEST_ROW)
     for row, page in zip(rows, pages, strict=True):

@@ -42,7 +42,7 @@ def fetch_pages(
     return pages
 
 
-def has_state(context: TransferContext, peer: PeerAddress, index_min: int) -> bool:
+def can_serve_state(context: TransferContext, peer: PeerAddress, index_min: int) -> bool:
     """Returns whether `peer` can serve a copy of the replicated state that includes the entry `index_min`.
 
     Raises OSError or InvalidTransferData.

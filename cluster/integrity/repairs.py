@@ -15,8 +15,8 @@ from lastgood.api.cluster import StorageReport
 from lastgood_server.cluster.config import NodeConfig
 from lastgood_server.cluster.consensus.replica import Replica
 from lastgood_server.cluster.integrity.logs import LogRepairer
-from lastgood_server.cluster.integrity.pages import Repairer
-from lastgood_server.cluster.integrity.peer_requests import fetch_pages, has_state
+from lastgood_server.cluster.integrity.pages import PageRepairer
+from lastgood_server.cluster.integrity.peer_requests import can_serve_state, fetch_pages
 from lastgood_server.cluster.integrity.scrubber import Scrubber
 from lastgood_server.cluster.service.status.feed import EventFeed
 from lastgood_server.cluster.storage.checkpoint_keeper import CheckpointKeeper
@@ -53,7 +53,7 @@ class NodeRepairs:
         feed: EventFeed,
         loop: asyncio.AbstractEventLoop,
         on_fatal: Callable[[BaseException], None],
-        probe: Callable[[TransferContext, PeerAddress, int], bool] = has_state,
+        probe: Callable[[TransferContext, PeerAddress, int], bool] = can_serve_state,
     ) -> None:
         """`probe(context, peer, index)` returns whether a peer can serve a state that includes the entry `index`."""
         self._node_id = config.id
@@ -72,8 +72,8 @@ class NodeRepairs:
         # Called when this node's state has to be replaced through a snapshot transfer.
         self.on_state_damaged: Callable[[str], object] = lambda reason: None
         self.verify_archive: Callable[[], Awaitable[list[str]]] | None = None
-        self._archive_damages: list[str] = []
-        self.repairer = Repairer(
+        self._archive_errors: list[str] = []
+        self.repairer = PageRepairer(
             machine=storage.machine,
             heaps=storage.heaps,
             peers=transfers.peers,
@@ -107,12 +107,12 @@ class NodeRepairs:
 
     def _plan_pass(self, report: ScrubReport) -> list[Steps]:
         storage = self._storage
-        damages = self.damages
+        log_repairer = self.damages
         return [
-            journal_steps(storage.journal, report, damages.report_journal_damage),
-            row_steps(self._keeper.checkpointer, report, damages.report_checkpoint_damage),
+            journal_steps(storage.journal, report, log_repairer.report_journal_damage),
+            row_steps(self._keeper.checkpointer, report, log_repairer.report_checkpoint_damage),
             undo_steps(
-                lambda: storage.machine.registry.undo_book, storage.stored.undo, report, damages.report_undo_damage
+                lambda: storage.machine.registry.undo_book, storage.stored.undo, report, log_repairer.report_undo_damage
             ),
             heap_steps(storage.heaps, report),
         ]
@@ -215,14 +215,14 @@ class NodeRepairs:
             self._verified_index = self._storage.machine.applied_index
             self._verify_report = ScrubReport()
             self._verify_error = None
-            self._archive_damages = []
+            self._archive_errors = []
             self._verify_task = asyncio.get_running_loop().create_task(self._verify())
 
     async def _verify(self) -> None:
         try:
             await self.scrubber.scrub(0, self._verify_report)
             if self.verify_archive is not None:
-                self._archive_damages = await self.verify_archive()
+                self._archive_errors = await self.verify_archive()
             for _ in range(int(REPAIR_WAIT_S / POLL_INTERVAL_S)):
                 if not self.repairer.repairing:
                     break
@@ -234,10 +234,10 @@ class NodeRepairs:
     def report(self) -> StorageReport:
         """Returns the result of the last verification. Its field `whole` (intact) is None until that is complete."""
         report = self._verify_report
-        page_damages = [
+        page_errors = [
             f"{page.location}: {page.last_error or 'not repaired yet'}" for page in self.repairer.corrupt_pages
         ]
-        damages = [*map(str, report.damages), *page_damages, *self._archive_damages]
+        damages = [*map(str, report.damages), *page_errors, *self._archive_errors]
         if self._verify_error:
             damages.append(self._verify_error)
         if self._verify_task is not None and not self._verify_task.done():

@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 import numpy as np
 
-from lastgood_server.cluster.integrity.pages import Repairer
+from lastgood_server.cluster.integrity.pages import PageRepairer
 from lastgood_server.cluster.transfer.page_finder import PageFinder
 from lastgood_server.cluster.transfer.settings import PeerAddress
 from lastgood_server.node.log.commands import CreateSpaceOp, TakeSnapshotsOp, Tx
@@ -36,7 +36,7 @@ class Bench:
         self.told: list[tuple[str, dict]] = []
         self.fatal: list[BaseException] = []
         self.stuck = 0
-        self.repairer = Repairer(
+        self.repairer = PageRepairer(
             machine=rig.machine,
             heaps=rig.heaps,
             peers=lambda: [PeerAddress(name, "h", 1) for name in self.peers],

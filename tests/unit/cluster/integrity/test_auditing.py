@@ -7,7 +7,14 @@ from unittest.mock import MagicMock
 import pytest
 
 from lastgood_server.cluster.integrity import auditing
-from lastgood_server.cluster.integrity.auditing import AGREES, DIVERGES, OTHERS_DIFFER, UNDECIDED, interval_for, judge
+from lastgood_server.cluster.integrity.auditing import (
+    AGREES,
+    DIVERGES,
+    OTHERS_DIFFER,
+    UNDECIDED,
+    audit_interval_s,
+    judge_own_state,
+)
 
 THREE, FIVE = ("a", "b", "c"), ("a", "b", "c", "d", "e")
 X, Y, Z = b"x" * 16, b"y" * 16, b"z" * 16
@@ -32,7 +39,7 @@ X, Y, Z = b"x" * 16, b"y" * 16, b"z" * 16
     ],
 )
 def test_verdict_follows_the_majority_or_the_leader(voters, leader, digests, verdict, right):
-    found, expected = judge(digests, next(iter(digests)), leader, voters, settled=True)
+    found, expected = judge_own_state(digests, next(iter(digests)), leader, voters, settled=True)
     assert found == verdict
     assert right in (None, expected)
 
@@ -40,21 +47,23 @@ def test_verdict_follows_the_majority_or_the_leader(voters, leader, digests, ver
 def test_leader_decides_only_after_the_round_is_settled():
     """A leader whose memory has a flipped bit, and who installed from it, speak first."""
     early = {"a": X, "b": Y, "l": Y}
-    assert judge(early, "a", "b", THREE, settled=False)[0] == UNDECIDED
-    assert judge(early | {"c": X}, "a", "b", THREE, settled=False)[0] == OTHERS_DIFFER
+    assert judge_own_state(early, "a", "b", THREE, settled=False)[0] == UNDECIDED
+    assert judge_own_state(early | {"c": X}, "a", "b", THREE, settled=False)[0] == OTHERS_DIFFER
     five = frozenset("abcde")
-    assert judge({"a": X, "b": Y, "d": Y}, "a", "b", five, settled=False)[0] == UNDECIDED
-    assert judge({"a": X, "b": Y, "d": Y}, "a", "b", five, settled=True)[0] == DIVERGES
+    assert judge_own_state({"a": X, "b": Y, "d": Y}, "a", "b", five, settled=False)[0] == UNDECIDED
+    assert judge_own_state({"a": X, "b": Y, "d": Y}, "a", "b", five, settled=True)[0] == DIVERGES
 
 
 def test_audit_interval_grows_with_the_number_of_changed_spaces():
-    assert interval_for(100, 5.0) == 5.0
-    assert interval_for(10_000, 5.0) == 50.0
+    assert audit_interval_s(100, 5.0) == 5.0
+    assert audit_interval_s(10_000, 5.0) == 50.0
 
 
 def test_an_old_audit_is_judged_once_and_again_after_a_late_digest(monkeypatch):
     verdicts, now_s = [], [0.0]
-    monkeypatch.setattr(auditing, "judge", lambda *args, **how: verdicts.append(judge(*args, **how)) or verdicts[-1])
+    monkeypatch.setattr(
+        auditing, "judge_own_state", lambda *args, **how: verdicts.append(judge_own_state(*args, **how)) or verdicts[-1]
+    )
     parts = {name: MagicMock() for name in ("machine", "metrics", "feed", "lost_state", "submit", "post", "on_fatal")}
     replica = MagicMock(state_invalid=False, leader="b", **{"core.membership.voters": frozenset(FIVE)})
     node = auditing.AuditCoordinator(
