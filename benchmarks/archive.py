@@ -23,7 +23,7 @@ from lastgood.api.operation import Author
 from lastgood.memento import small as small_state
 from lastgood.memento.anything import pack_anything
 from lastgood.memento.placing import place
-from lastgood_server.cluster.storage.archivist import PERIOD_END_MS, Archivist
+from lastgood_server.cluster.storage.archivist import PERIOD_END_OFFSET_MS, Archivist
 from lastgood_server.node.archive.database import Database
 from lastgood_server.node.archive.retention_tiers import DAY_MS, MINUTE_MS
 from lastgood_server.node.archive.worker import Archive
@@ -201,7 +201,7 @@ async def _many_rooms(report: Report, root: str, many: int) -> None:
     for name in names:
         node.apply(CreateSpaceOp(name), save(name))
     await node.tick()
-    node.now_ms += MINUTE_MS + PERIOD_END_MS
+    node.now_ms += MINUTE_MS + PERIOD_END_OFFSET_MS
     await node.tick()
     before_bytes, ticking, saves = node.used_bytes(), 0.0, 300 * ROOM_SAVES
     for _ in range(300):

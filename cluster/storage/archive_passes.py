@@ -23,21 +23,21 @@ from lastgood_server.node.undo.record import exact_bytes_max
 log = get_log("cluster.archivist")
 
 HOUR_MS: Final = 60 * MINUTE_MS
-ERASURES_PER_AGE: Final = 24  # old history is erased this often within its maximum age, and at least every hour
+ERASURES_PER_MAX_AGE: Final = 24  # old history is erased this often within its maximum age, and at least every hour
 # If history has a maximum age, corrupt files are deleted after this time, because they cannot be erased selectively.
-SET_ASIDE_MS_MAX: Final = DAY_MS
+CORRUPT_FILE_AGE_MS_MAX: Final = DAY_MS
 REPORTED_FAULTS_MAX: Final = 100  # in one report
 
 
-def _anchor_at_head(samples: Samples, head: ChainHead, state: StateRef) -> None:
+def _move_anchor_to_head(samples: Samples, head: ChainHead, state: StateRef) -> None:
     """Replaces the anchor of a chain of deltas with `state`, the content of its head, unless the head has changed."""
-    is_unchanged = samples.head(state.uid, "lvc = ?", head.lvc) == head
-    if is_unchanged and samples.try_anchor(state._replace(at_ms=head.made_ms)):
+    is_unchanged = samples.find_chain_head(state.uid, "lvc = ?", head.lvc) == head
+    if is_unchanged and samples.try_store_anchor(state._replace(at_ms=head.made_ms)):
         samples.delete_former_anchor(state.uid, head)
 
 
 class ArchivePasses:
-    """Periodically lists old gaps, erases history beyond its maximum age, and verifies the archive.
+    """Registers the gaps left by older releases, erases history beyond its maximum age, and verifies the archive.
 
     Used only on the event loop. `state_of(uid, lvc)` rebuilds a sampled state.
     """
@@ -59,8 +59,8 @@ class ArchivePasses:
         self._wall_ms = wall_ms
         self.age_ms_max = age_ms_max
         self._drop_cached_states = drop_cached_states
-        self._erased_ms = 0
-        self._scrubbed_ms = wall_ms() - DAY_MS + HOUR_MS  # the first scrub begins an hour after the start
+        self._last_erasure_ms = 0
+        self._last_scrub_ms = wall_ms() - DAY_MS + HOUR_MS  # the first scrub begins an hour after the start
 
     @property
     def horizon_ms(self) -> int:
@@ -76,14 +76,14 @@ class ArchivePasses:
         if runs is None:
             return
         if not runs.gaps.is_complete:
-            await self._thread.do_steps(inspection.list_old_gaps(archive))
-        interval_ms = min(HOUR_MS, (self.age_ms_max or DAY_MS) // ERASURES_PER_AGE)
-        if abs((now_ms := self._wall_ms()) - self._erased_ms) >= interval_ms:
-            self._erased_ms = now_ms
+            await self._thread.run_in_slices(inspection.register_legacy_gaps(archive))
+        interval_ms = min(HOUR_MS, (self.age_ms_max or DAY_MS) // ERASURES_PER_MAX_AGE)
+        if abs((now_ms := self._wall_ms()) - self._last_erasure_ms) >= interval_ms:
+            self._last_erasure_ms = now_ms
             horizon_ms = self.horizon_ms
             await self._thread.do(partial(archive.changes.do, lambda runs: runs.gaps.expire(horizon_ms), None))
             if self.age_ms_max is not None:
-                await self._erase(now_ms - self.age_ms_max, now_ms - min(self.age_ms_max, SET_ASIDE_MS_MAX))
+                await self._erase(now_ms - self.age_ms_max, now_ms - min(self.age_ms_max, CORRUPT_FILE_AGE_MS_MAX))
 
     async def _erase(self, before_ms: int, set_aside_before_ms: int) -> None:
         """Erases the history before `before_ms`, after giving a new anchor to each chain that would lose its own."""
@@ -95,23 +95,23 @@ class ArchivePasses:
         for uid, head in heads:
             if head.until_ms >= before_ms and (state := await self._state_of(uid, head.lvc)) is not None:
                 await thread.do_throttled(
-                    partial(archive.samples.do, partial(_anchor_at_head, head=head, state=state), None)
+                    partial(archive.samples.do, partial(_move_anchor_to_head, head=head, state=state), None)
                 )
-        await thread.do_steps(erasure.erase(archive, before_ms, bytes_max))
+        await thread.run_in_slices(erasure.erase(archive, before_ms, bytes_max))
         self._drop_cached_states()  # an erased state would otherwise stay readable for as long as it is being read
         for file in archive.files:
-            await thread.do(partial(file.delete_set_aside, set_aside_before_ms))
+            await thread.do(partial(file.delete_corrupt_copies, set_aside_before_ms))
 
     async def scrub(self) -> None:
         """Verifies the archive once a day, so that corrupt history is fetched while other members still have it."""
-        if abs(self._wall_ms() - self._scrubbed_ms) >= DAY_MS:
+        if abs(self._wall_ms() - self._last_scrub_ms) >= DAY_MS:
             await self.verify(BACKGROUND_PAUSE_FACTOR)
 
     async def verify(self, pause_factor: int = 0) -> list[str]:
         """Reads the whole archive and returns a description of each fault."""
         faults: dict[str, None] = {}  # used as an ordered set
-        self._scrubbed_ms = self._wall_ms()
-        await self._thread.do_steps(inspection.check(self._archive, faults.setdefault), pause_factor)
+        self._last_scrub_ms = self._wall_ms()
+        await self._thread.run_in_slices(inspection.verify_all_rows(self._archive, faults.setdefault), pause_factor)
         if faults:
             log.warning("archive.damaged", reason=next(iter(faults)), damages=len(faults))
         return [*faults][:REPORTED_FAULTS_MAX]

@@ -23,7 +23,7 @@ SLICE_S: Final = 0.01  # the CPU time that a long scan may use between pauses
 T = TypeVar("T")
 
 
-def log_ms(machine: StateMachine) -> int:
+def log_time_ms(machine: StateMachine) -> int:
     """Returns the time of the newest log entry, or 0 if it is unknown.
 
     It falls back to the clock in the state, because an idle cluster writes no entry after a snapshot transfer.
@@ -43,7 +43,7 @@ class ArchiveThread:
         self._machine = machine
         self._post = post
         self._now = now
-        self._work_s = work_s
+        self._cpu_time_s = work_s
         self._pool = threads.pool(1, name="archive")
 
     async def do(self, work: Callable[[], T]) -> T:
@@ -53,20 +53,20 @@ class ArchiveThread:
         """Runs background work on the thread, and then pauses for `pause_factor` times its CPU time."""
 
         def run_timed() -> tuple[T, float]:
-            started_s = self._work_s()
-            return work(), self._work_s() - started_s
+            started_s = self._cpu_time_s()
+            return work(), self._cpu_time_s() - started_s
 
         outcome, cpu_s = await self.do(run_timed)
         await asyncio.sleep(min(pause_factor * cpu_s, PAUSE_S_MAX))
         return outcome
 
-    async def do_steps(self, steps: Iterator[None], pause_factor: int = SHORT_PAUSE_FACTOR) -> None:
+    async def run_in_slices(self, steps: Iterator[None], pause_factor: int = SHORT_PAUSE_FACTOR) -> None:
         """Runs the steps of a long pass in the thread, for a few milliseconds at a time."""
 
         def run_slice() -> bool:
             """Returns True if the time ran out, and False if the steps are exhausted."""
-            until_s = self._work_s() + SLICE_S
-            return any(self._work_s() > until_s for _ in steps)
+            until_s = self._cpu_time_s() + SLICE_S
+            return any(self._cpu_time_s() > until_s for _ in steps)
 
         while await self.do_throttled(run_slice, pause_factor):
             pass
@@ -97,14 +97,14 @@ class ChangeTracker:
         self._machine = machine
         self._unsampled: set[int] = set()
         self._first_unsampled_ms = 0
-        self.unwritten: set[int] = set()  # uids to archive, as of the last `collect`; the recorder empties the set
+        self.unarchived_uids: set[int] = set()  # as of the last `collect`; the recorder empties the set
         machine.take_changes()  # starts the tracking of changes
 
     def collect(self) -> None:
         self._first_unsampled_ms = self.first_unsampled_ms
         changes = self._machine.take_changes()
         self._unsampled |= changes
-        self.unwritten |= changes
+        self.unarchived_uids |= changes
 
     @property
     def first_unsampled_ms(self) -> int:

@@ -59,7 +59,7 @@ class LostState:
         self._submit = submit
         # The cleanup after an earlier loss must not remove the marker of a newer one.
         self._marker_lock = threading.Lock()
-        self._losses = 0
+        self._invalidation_count = 0
         self.kind = DAMAGED
         self.reason = at_start or ""
         self.on_lost: Callable[[], None] = lambda: None
@@ -80,7 +80,7 @@ class LostState:
         self._metrics.add("states_lost")
         try:
             with self._marker_lock:
-                self._losses += 1
+                self._invalidation_count += 1
                 mark_invalid(self._disk, self._directory, reason)
         except OSError as error:  # a full disk; without the marker, only an immediate restart would use the old state
             log.error("state.not_marked", error=error)
@@ -94,11 +94,11 @@ class LostState:
         self.on_fetched()
 
     def _clean_up(self) -> None:
-        loss_count = self._losses
+        invalidation_count = self._invalidation_count
 
         def clean() -> None:
             with self._marker_lock:
-                if loss_count != self._losses:
+                if invalidation_count != self._invalidation_count:
                     return
                 try:
                     clear_invalid_marker(self._disk, self._directory)

@@ -105,7 +105,7 @@ class NodeStorage:
         self._config = config
         self._system = system
         self._disk = system.disk
-        self._owner = owner
+        self._incarnation = owner
         self._now = system.now
         segment_bytes = config.journal_segment_bytes()
         journal_config = JournalConfig(bytes_max=config.journal_bytes_max, segment_bytes=segment_bytes)
@@ -174,7 +174,7 @@ class NodeStorage:
             self.heaps,
             undo_config=self._undo_config,
             ballast_bytes=self._config.ballast_bytes,
-            owner=self._owner,
+            owner=self._incarnation,
             open_store=self._system.open_store,
             build=self._system.build,
         )
@@ -197,9 +197,9 @@ class NodeStorage:
         index_min = max(journal.base, journal.first_index)
         if base is None:
             if journal.first_index > 1:
-                raise Corrupt(path, 0, f"a checkpoint of index {index_min} or later", "none")
+                raise Corrupt(path, 0, f"a checkpoint of index {index_min} or later", "no checkpoint")
         elif base.index < index_min:
-            raise Corrupt(path, 0, f"a checkpoint of index {index_min} or later", f"an older one, of {base.index}")
+            raise Corrupt(path, 0, f"a checkpoint of index {index_min} or later", f"a checkpoint of index {base.index}")
 
     def monotonic_ms(self) -> float:
         return self._now() * 1000

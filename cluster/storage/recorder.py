@@ -13,8 +13,7 @@ these gaps, the recorder *reconciles* each space, comparing its version with the
 - `_unreconciled` is empty: all gaps are known. Only then does a period advance the time up to which the archived
   versions are known to be current.
 
-`heads` is a table with one row of numeric metadata for each change (node/archive/records.py). *Unwritten* changes are
-in the undo log, but not yet in the archive.
+`metadata` is a table with one row of numbers for each change (node/archive/records.py).
 """
 
 from __future__ import annotations
@@ -25,20 +24,20 @@ from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Any, Final, TypeVar
 
-from lastgood_server.cluster.storage.archive_thread import ArchiveThread, ChangeTracker, log_ms
+from lastgood_server.cluster.storage.archive_thread import ArchiveThread, ChangeTracker, log_time_ms
 from lastgood_server.node.archive.deltas import I64
 from lastgood_server.node.archive.gaps import Gap
 from lastgood_server.node.archive.records import (
     NO_RECORDS,
-    NO_UID,
+    UID_LIMIT,
     ChangeMetadataReader,
-    LogReader,
     RecordCollector,
     Records,
+    UndoLogReader,
 )
 from lastgood_server.node.archive.retention_tiers import FOREVER_MS, MINUTE_MS
 from lastgood_server.node.archive.run import NewestVersion
-from lastgood_server.node.archive.run_lookup import newest_in
+from lastgood_server.node.archive.run_lookup import newest_versions_in
 from lastgood_server.node.archive.runs import ArchiveProgress, Runs, StateCopy, split_into_blocks
 from lastgood_server.node.archive.sampling import DiskBudget
 from lastgood_server.node.archive.worker import LEAST_BYTES, Archive
@@ -54,12 +53,12 @@ from lastgood_server.wal.undo_log import Extent, UndoLog, UndoLogCursor
 PERIOD_DIVISOR: Final = 4  # a period also ends when its records exceed 1/4 of `undo_bytes_total`
 PERIOD_BYTES_MAX: Final = 64 << 20
 # The most unarchived bytes that a search reads from the undo log: the period that is being written, and the next.
-UNWRITTEN_BYTES_MAX: Final = 2 * PERIOD_BYTES_MAX
+UNARCHIVED_BYTES_MAX: Final = 2 * PERIOD_BYTES_MAX
 # The undo log retains this much for an archive that is behind or unavailable, or the archive's size limit if that is
 # larger. Beyond it a gap is recorded.
 LAG_BYTES: Final = 256 << 20
 # For an unavailable archive on a nearly full disk it retains this much, or the size limit if that is smaller.
-SHORT_DISK_LAG_BYTES: Final = 128 << 20
+FULL_DISK_LAG_BYTES: Final = 128 << 20
 RETRY_MS: Final = 3_000  # after a period has failed
 COPIED_BYTES_MAX: Final = 2 << 20  # bytes of states that are copied in one iteration of the event loop
 # Reads may end a period early. This is rate-limited, because short periods take more disk space.
@@ -136,15 +135,15 @@ class Recorder:
         self._startup_position = undo.tail  # earlier records were written before this process started
         self._runs: Runs | None = None  # the open file that the cursor belongs to
         self._lock = asyncio.Lock()  # held while a period is written or spaces are reconciled
-        self._unwritten_read_lock = asyncio.Lock()  # only one read at a time holds the current period in memory
+        self._unarchived_read_lock = asyncio.Lock()  # only one read at a time holds the current period in memory
         self._uids_being_written: set[int] | None = None  # None means that any space may have unarchived changes
         self._unreconciled: set[int] | None = None
         self._reconcile_queue: list[int] = []
         # These three times come from this node's clock.
         self._period_ended_ms = 0
-        self._early_period_ms = 0  # the slot that the rate limit assigned to the last early period
+        self._early_period_ms = 0  # the time that the rate limit assigned to the last early period
         self._failed_ms = 0
-        self._is_behind = False  # so many records have accumulated that the period should end
+        self._has_large_backlog = False  # so many records have accumulated that the period should end
         self._waiter_count = 0  # the reads, and any shutdown, that are waiting for a period
 
     # ------------------------------------------------------------ scheduling
@@ -155,15 +154,15 @@ class Recorder:
         undo = self._undo
         if runs is None and budget.nbytes < LEAST_BYTES:  # there is no archive, so the undo log need not be retained
             self._cursor = None
-            self._change_tracker.unwritten = set()
+            self._change_tracker.unarchived_uids = set()
             self._adopt_current_registry()
         elif self._cursor is None:
             self._cursor = undo.follow(undo.tail)
         elif runs is not None and not self._cursor.position:
-            self._cursor.position = min(runs.recorded.position or self._startup_position, self._startup_position)
+            self._cursor.position = min(runs.progress.position or self._startup_position, self._startup_position)
         if runs is not self._runs:
             self._runs = runs
-            self._note_possible_gap()
+            self._restart_reconciliation()
         if self._cursor is not None and not self._lock.locked():
             self._limit_lag(self._cursor, budget)
 
@@ -171,13 +170,13 @@ class Recorder:
         """Makes the period due if many records are unarchived, and abandons them if there are too many to retain."""
         lag_bytes = self._undo.bytes_since(cursor.position or self._startup_position)
         is_stuck = budget.free_bytes <= 0 and (self._runs is None or self.is_failing)
-        lag_bytes_max = min(budget.nbytes, SHORT_DISK_LAG_BYTES) if is_stuck else max(budget.nbytes, LAG_BYTES)
+        lag_bytes_max = min(budget.nbytes, FULL_DISK_LAG_BYTES) if is_stuck else max(budget.nbytes, LAG_BYTES)
         if lag_bytes > lag_bytes_max:
             cursor.position = self._undo.tail
             self._adopt_current_registry()
-            self._note_possible_gap()
+            self._restart_reconciliation()
         period_bytes = min(self._registry.limits.undo_bytes_total // PERIOD_DIVISOR, PERIOD_BYTES_MAX)
-        self._is_behind = lag_bytes > (period_bytes if budget.free_bytes > 0 else 0)
+        self._has_large_backlog = lag_bytes > (period_bytes if budget.free_bytes > 0 else 0)
 
     def _adopt_current_registry(self) -> None:
         """Switches to the machine's registry, which a snapshot transfer may have replaced."""
@@ -185,14 +184,14 @@ class Recorder:
         if self._invalid_registry is not self._registry:
             self._invalid_registry = None
 
-    def _note_possible_gap(self) -> None:
-        """Notes that changes may have been missed until now."""
+    def _restart_reconciliation(self) -> None:
+        """Records that changes may have been missed until now."""
         self.gapless_since_ms = FOREVER_MS
         self._uids_being_written = None
         self._unreconciled = None
         self._reconcile_queue = []
 
-    def discard_unwritten(self) -> None:
+    def discard_unarchived(self) -> None:
         """Discards the unarchived changes, because the node's state is corrupt or has diverged."""
         self._invalid_registry = self._machine.registry
         if self._cursor is not None:
@@ -207,7 +206,7 @@ class Recorder:
 
         Thinning keeps the state at the full minute, and then has only a few changes to undo to obtain it.
         """
-        if self._cursor is None or self._runs is None or not log_ms(self._machine):
+        if self._cursor is None or self._runs is None or not log_time_ms(self._machine):
             return False
         if self._has_just_failed:
             return False
@@ -217,9 +216,9 @@ class Recorder:
             and self._wall_ms() - self._period_ended_ms >= EARLY_PERIOD_INTERVAL_MS
         ):
             return True  # spaces changed before they were reconciled, and their gaps cannot be fetched until known
-        if self._is_behind or self._unreconciled is None or self._registry is not self._machine.registry:
+        if self._has_large_backlog or self._unreconciled is None or self._registry is not self._machine.registry:
             return True
-        is_idle = self._runs.recorded.until_index == self._machine.applied_index and not self._unreconciled
+        is_idle = self._runs.progress.until_index == self._machine.applied_index and not self._unreconciled
         if is_idle:
             return False
         current_minute = (self._wall_ms() - offset_ms) // MINUTE_MS
@@ -245,7 +244,7 @@ class Recorder:
             return True
         return (
             uid in self._uids_being_written
-            or uid in self._change_tracker.unwritten
+            or uid in self._change_tracker.unarchived_uids
             or self._machine.has_uncollected_changes(uid)
         )
 
@@ -283,22 +282,22 @@ class Recorder:
             await asyncio.sleep(max(0, self._early_period_ms - now_ms) / 1000)
             await self._end_period()
 
-    async def unwritten(self, uids: Iterable[int]) -> dict[int, NewestVersion]:
+    async def unarchived_versions(self, uids: Iterable[int]) -> dict[int, NewestVersion]:
         """Returns the newest versions in the current period by uid, if any of these spaces may have changed in it.
 
         It reads the undo log directly, which is several times faster than ending the period or waiting for it.
         """
         if self._runs is None or not any(map(self.may_lack_changes, uids)):
             return {}
-        heads = await self.unwritten_heads()
-        return await self._thread.do(partial(newest_in, heads))
+        metadata = await self.unarchived_metadata()
+        return await self._thread.do(partial(newest_versions_in, metadata))
 
-    async def unwritten_heads(self) -> I64:
+    async def unarchived_metadata(self) -> I64:
         """Returns the space, version, time and author of each change of the current period, in order."""
         if self._runs is None:
-            return NO_RECORDS.heads
-        async with self._unwritten_read_lock:
-            if self._cursor is not None and self._undo.bytes_since(self._cursor.position) > UNWRITTEN_BYTES_MAX:
+            return NO_RECORDS.metadata
+        async with self._unarchived_read_lock:
+            if self._cursor is not None and self._undo.bytes_since(self._cursor.position) > UNARCHIVED_BYTES_MAX:
                 await self.end_period(urgent=True)
             await self._thread.wait_until_readable()
             if (
@@ -306,11 +305,11 @@ class Recorder:
                 or self._registry is not self._machine.registry
                 or self._invalid_registry is not None
             ):
-                return NO_RECORDS.heads
+                return NO_RECORDS.metadata
             held_cursor = self._undo.follow(self._cursor.position)  # retains the records even if the period ends
             reader = ChangeMetadataReader()
             await self._read(reader, held_cursor.position, self._thread.do)
-            return await self._thread.do(reader.heads)
+            return await self._thread.do(reader.metadata)
 
     @asynccontextmanager
     async def _lock_urgently(self) -> AsyncIterator[None]:
@@ -325,7 +324,7 @@ class Recorder:
     async def _run_on_thread(self, work: Callable[[], T]) -> T:
         """Runs work on the archive's thread, throttled unless a caller is waiting or the backlog is too large."""
         cursor = self._cursor
-        if self._waiter_count or (cursor and self._undo.bytes_since(cursor.position) > UNWRITTEN_BYTES_MAX):
+        if self._waiter_count or (cursor and self._undo.bytes_since(cursor.position) > UNARCHIVED_BYTES_MAX):
             return await self._thread.do(work)
         return await self._thread.do_throttled(work)
 
@@ -339,7 +338,7 @@ class Recorder:
             # A snapshot transfer has replaced the state. The old one is still needed to archive its last records.
             await self._write_records(self._registry)
             self._adopt_current_registry()
-            self._note_possible_gap()
+            self._restart_reconciliation()
             await self._thread.wait_until_readable()
         machine = self._machine
         cursor = self._cursor
@@ -348,26 +347,26 @@ class Recorder:
         if cursor is None or runs is None or registry is not machine.registry or registry is self._invalid_registry:
             return
         self._period_ended_ms = self._wall_ms()
-        self._is_behind = False
+        self._has_large_backlog = False
         self._change_tracker.collect()
         if self._uids_being_written is not None:
-            self._uids_being_written |= self._change_tracker.unwritten
-        self._change_tracker.unwritten = set()
+            self._uids_being_written |= self._change_tracker.unarchived_uids
+        self._change_tracker.unarchived_uids = set()
         # A freshly loaded state may have no log time until the next entry.
-        if log_ms(machine) and self._unreconciled is None:
-            self.gapless_since_ms = log_ms(machine)
+        if log_time_ms(machine) and self._unreconciled is None:
+            self.gapless_since_ms = log_time_ms(machine)
             self._unreconciled = set(registry.by_uid)
         tail = self._undo.tail
-        period_end = log_ms(machine), machine.applied_index
+        period_end = log_time_ms(machine), machine.applied_index
         # A pending bulk rollback has already replaced the states of spaces that have no record of it yet.
         has_pending_rollback = bool(registry.bulk.pending)
-        if not runs.recorded.position:  # a new file: a restart within its first period has to begin here again
+        if not runs.progress.position:  # a new file: a restart within its first period has to begin here again
             await self._commit_progress(runs, cursor.position)
         reconciled_uids, has_gap = await self._write_records(registry)
         if self._detect_failure(runs) or registry is not machine.registry:
             return
         if has_gap:
-            self._note_possible_gap()
+            self._restart_reconciliation()
         elif self._unreconciled is not None:
             self._unreconciled.difference_update(reconciled_uids)
             self._reconcile_queue = [*self._unreconciled]
@@ -383,7 +382,7 @@ class Recorder:
         has_failed = self._archive.changes.opened is not runs
         if has_failed:
             self._failed_ms = self._wall_ms()
-            self._note_possible_gap()
+            self._restart_reconciliation()
         return has_failed
 
     async def _commit_progress(self, runs: Runs, position: int, complete_until: tuple[int, int] | None = None) -> None:
@@ -391,13 +390,13 @@ class Recorder:
 
         `complete_until` advances the (time, log index) up to which all archived versions are known to be current.
         """
-        until_ms, until_index = complete_until or (runs.recorded.until_ms, runs.recorded.until_index)
+        until_ms, until_index = complete_until or (runs.progress.until_ms, runs.progress.until_index)
         # After a crash, the undo log reuses the positions that follow the last checkpoint.
-        recorded = ArchiveProgress(max(1, min(position, self._undo.durable_tail)), until_ms, until_index)
+        progress = ArchiveProgress(max(1, min(position, self._undo.durable_tail)), until_ms, until_index)
 
         def record(opened: Runs) -> None:
             if opened is runs:
-                runs.record(recorded)
+                runs.record(progress)
 
         await self._thread.do(partial(self._archive.changes.do, record, None))
 
@@ -412,7 +411,7 @@ class Recorder:
         has_gap = False
         first_uid = 0
         held_cursor = self._undo.follow(self._cursor.position)
-        while first_uid < NO_UID and self._cursor is not None and registry is not self._invalid_registry:
+        while first_uid < UID_LIMIT and self._cursor is not None and registry is not self._invalid_registry:
             await self._thread.wait_until_readable()
             collector = RecordCollector(first_uid)
             reconciled_uids += await self._write_pass(registry, collector, held_cursor.position)
@@ -436,19 +435,19 @@ class Recorder:
             # The copies may include changes that were applied after the previous read.
             position = await self._read(collector, position, self._run_on_thread)
             if collector.has_gap:
-                self._note_possible_gap()
+                self._restart_reconciliation()
             for records in await self._run_on_thread(partial(_records_by_block, collector, batch_uids, copies)):
-                add = partial(Runs.add, records=records, copies=copies, too_large=collector.too_large)
-                await self._run_and_list_gaps(partial(add, gapless_since_ms=self.gapless_since_ms))
+                add = partial(Runs.add, records=records, copies=copies, oversized_uids=collector.oversized_uids)
+                await self._run_and_register_gaps(partial(add, gapless_since_ms=self.gapless_since_ms))
             if self._unreconciled:  # the records of a space may all be from before a gap
                 newest = await self._run_on_thread(
-                    partial(self._archive.changes.do, partial(Runs.newest_of, uids=copies), {})
+                    partial(self._archive.changes.do, partial(Runs.newest_versions, uids=copies), {})
                 )
                 reconciled_uids += [uid for uid in newest if newest[uid].lvc >= copies[uid].lvc]
         return reconciled_uids
 
     async def _read(
-        self, reader: LogReader, position: int, run_task: Callable[[Callable[[], Any]], Awaitable[Any]]
+        self, reader: UndoLogReader, position: int, run_task: Callable[[Callable[[], Any]], Awaitable[Any]]
     ) -> int:
         """Feeds the undo log from `position` to the reader, and returns its tail. Call it only between log entries."""
         tail = self._undo.tail
@@ -462,9 +461,11 @@ class Recorder:
                 reader.has_gap |= full_extent.position >= self._startup_position
         return tail
 
-    async def _run_and_list_gaps(self, work: Callable[[Runs], list[Gap]]) -> None:
-        until_ms = min(self.gapless_since_ms, log_ms(self._machine))
-        await self._run_on_thread(lambda: self._archive.note_gaps(self._archive.changes.do(work, []), until_ms))
+    async def _run_and_register_gaps(self, work: Callable[[Runs], list[Gap]]) -> None:
+        until_ms = min(self.gapless_since_ms, log_time_ms(self._machine))
+        await self._run_on_thread(
+            lambda: self._archive.register_missed_changes(self._archive.changes.do(work, []), until_ms)
+        )
 
     # ------------------------------------------------------------ after a gap
 
@@ -483,7 +484,7 @@ class Recorder:
             del self._reconcile_queue[-SPACES_PER_RECONCILIATION:]
             spaces = {uid: self._registry.look_up(uid) for uid in batch_uids if not self.may_lack_changes(uid)}
             versions = {uid: space.lvc for uid, space in spaces.items() if space is not None and space.log_seq}
-            await self._run_and_list_gaps(lambda runs: runs.reconcile(versions, gapless_since_ms))
+            await self._run_and_register_gaps(lambda runs: runs.reconcile(versions, gapless_since_ms))
             if unreconciled is not None:
                 unreconciled.difference_update(spaces)
         return True

@@ -11,11 +11,11 @@ The modules use these terms:
 
 - A *period* is the interval, about a minute, whose changes are moved from the undo log to the archive together.
 - A *run* holds the consecutive changes of one space in one period. A *block* holds many runs, compressed together.
-- The *head* of a change is its numeric metadata, such as its version, time and author (records.py).
+- The *metadata* of a change is a row of numbers, such as its version, time and author (records.py).
 - A *tier* holds the history of one resolution. The SQL tables call it `level`. *Thinning* moves history to the next
   coarser tier.
 - A *sample* is a state of a large space, recorded about once a second. A *delta* turns a sample into an older one.
-- A *gap* is a range of versions that is listed as missing. A *hole* is a range that is actually absent from a file.
+- A *gap* is a range of versions that this node lacks, and has registered in order to fetch it from a peer.
 - *Extra detail* is the changes and samples that are older than a day. It is retained only in spare disk space.
 - A *chain* is a sequence of deltas between samples. Its *head* is its newest state, and its *anchor* is a state that is
   stored completely (store.py).

@@ -2,7 +2,7 @@
 
 The counts are only an overview. No rollback and no read of a state depends on them.
 
-A *run* holds consecutive changes of one space (run.py). `heads` is a table with one row of numeric metadata for each
+A *run* holds consecutive changes of one space (run.py). `metadata` is a table with one row of numbers for each
 change (node/archive/records.py).
 """
 
@@ -49,12 +49,12 @@ def archived_counts(file: Database, since_ms: int) -> list[Activity]:
     return [*map(Activity._make, file.execute(query, (since_ms // INTERVAL_MS, ACTIVITY_ROWS_MAX)))]
 
 
-def unarchived_counts(heads: I64, newest: Mapping[int, NewestVersion]) -> list[Activity]:
+def unarchived_counts(metadata: I64, newest: Mapping[int, NewestVersion]) -> list[Activity]:
     """Counts the changes from the undo log that follow the `newest` archived version of their space."""
-    uids, positions = np.unique(heads[:, UID], return_inverse=True)
+    uids, positions = np.unique(metadata[:, UID], return_inverse=True)
     archived_lvcs = np.array([newest[uid].lvc if uid in newest else 0 for uid in uids.tolist()], np.int64)
-    is_unarchived = heads[:, LVC] > archived_lvcs[positions]
-    changes = heads[:, [AUTHOR, AT_MS]][is_unarchived]
+    is_unarchived = metadata[:, LVC] > archived_lvcs[positions]
+    changes = metadata[:, [AUTHOR, AT_MS]][is_unarchived]
     by_author_and_time = np.lexsort((changes[:, 1], changes[:, 0]))
     authors, times_ms = changes[by_author_and_time].T
     distinct_authors, starts, counts = np.unique(authors, return_index=True, return_counts=True)

@@ -3,7 +3,7 @@
 A run stores a prefix of its last state, of SMALL_BYTES or MEDIUM_BYTES. Its earlier states that fit into the prefix are
 rebuilt by undoing changes. A thinned run has lost its individual changes, and stores only the state before them.
 
-`heads` is a table with one row of numeric metadata for each change (node/archive/records.py). retention_tiers.py
+`metadata` is a table with one row of numbers for each change (node/archive/records.py). retention_tiers.py
 explains the tiers.
 """
 
@@ -19,19 +19,19 @@ import numpy as np
 import zstandard
 
 from lastgood_server.node.archive import blocks
-from lastgood_server.node.archive.blocks import Block, BlockRun, Encoded
-from lastgood_server.node.archive.deltas import BrokenDelta
+from lastgood_server.node.archive.blocks import Block, BlockRun, EncodedBlock
+from lastgood_server.node.archive.deltas import CorruptDelta
 from lastgood_server.node.archive.records import (
     AT_MS,
     EPOCH,
     FLAGS,
     NO_RECORDS,
+    RESTORES_MEDIUM_PREFIX,
+    RESTORES_SMALL_PREFIX,
+    RESTORES_WHOLE_STATE,
     SIZE,
     SIZE_BEFORE,
-    UNDOES_ALL,
-    UNDOES_MEDIUM,
-    UNDOES_SMALL,
-    WRITTEN,
+    WRITTEN_BYTES,
     Records,
     concatenate,
     prefix_bytes_of,
@@ -42,8 +42,8 @@ from lastgood_server.node.archive.retention_tiers import (
     SPANS_MS,
 )
 from lastgood_server.node.archive.run import (
-    ALL_IMAGES,
-    ALL_STATES,
+    CAN_REBUILD_ALL_STATES,
+    HAS_ALL_STATES,
     HAS_IMAGES,
     HAS_STATE,
     NewestVersion,
@@ -57,7 +57,7 @@ CHANGE_BYTES: Final = 64  # the estimated size of a change without its before-im
 RUN_BYTES: Final = 4 << 20  # a run with more images is split, because a read decompresses all of them
 
 
-class Draft(NamedTuple):
+class RunDraft(NamedTuple):
     """A run with its decoded content.
 
     `state` holds the leading bytes of the state after its changes, or the state before them if the run is thinned.
@@ -69,9 +69,11 @@ class Draft(NamedTuple):
     records: Records = NO_RECORDS
 
     @classmethod
-    def read(cls, run: Run, block: Block, position: int) -> Draft:
-        entry = block.entry(position)
-        return cls(run, entry.epoch, entry.state, block.records(position) if entry.changes else NO_RECORDS)
+    def read(cls, run: Run, block: Block, position: int) -> RunDraft:
+        stored_run = block.stored_run(position)
+        return cls(
+            run, stored_run.epoch, stored_run.state, block.records(position) if stored_run.changes else NO_RECORDS
+        )
 
     @property
     def nbytes(self) -> int:
@@ -80,58 +82,63 @@ class Draft(NamedTuple):
         return len(self.state or b"") + sum(map(len, images)) + CHANGE_BYTES * (1 + len(images))
 
 
-def encode_drafts(drafts: Sequence[Draft], compressor: zstandard.ZstdCompressor) -> Encoded:
+def encode_drafts(drafts: Sequence[RunDraft], compressor: zstandard.ZstdCompressor) -> EncodedBlock:
     """Encodes runs of the same tier as one block."""
-    entries = [BlockRun(run.uid, run.lvc, len(records.heads), epoch, state) for run, epoch, state, records in drafts]
+    stored_runs = [
+        BlockRun(run.uid, run.lvc, len(records.metadata), epoch, state) for run, epoch, state, records in drafts
+    ]
     changes = concatenate([draft.records for draft in drafts if draft.records is not NO_RECORDS])
-    return blocks.encode(entries, changes, compressor)
+    return blocks.encode(stored_runs, changes, compressor)
 
 
-def make_draft(run: Run, records: Records, state: bytes | None, *, has_images: bool, prefix_bytes: int) -> Draft:
+def make_draft(run: Run, records: Records, state: bytes | None, *, has_images: bool, prefix_bytes: int) -> RunDraft:
     """Creates the draft of a run from the before-images that are worth storing, and sets the run's tier and flags.
 
     `state` holds the first `prefix_bytes` of the state after the changes. With `has_images`, the before-images beyond
     that prefix are stored too.
     """
-    heads = records.heads
-    epoch = int(records.heads[-1, EPOCH])
-    sizes = [*heads[:, SIZE_BEFORE].tolist(), int(heads[-1, SIZE])]
-    change_flags = heads[:, FLAGS].tolist()
+    metadata = records.metadata
+    epoch = int(records.metadata[-1, EPOCH])
+    sizes = [*metadata[:, SIZE_BEFORE].tolist(), int(metadata[-1, SIZE])]
+    change_flags = metadata[:, FLAGS].tolist()
     # `map` tests a flag of every change without running Python code for each.
-    is_medium = max(sizes) > SMALL_BYTES and all(map(UNDOES_MEDIUM.__and__, change_flags))
+    is_medium = max(sizes) > SMALL_BYTES and all(map(RESTORES_MEDIUM_PREFIX.__and__, change_flags))
     if not (is_medium and prefix_bytes == MEDIUM_BYTES):
         prefix_bytes = SMALL_BYTES
-        heads[:, FLAGS] &= ~UNDOES_MEDIUM
+        metadata[:, FLAGS] &= ~RESTORES_MEDIUM_PREFIX
     all_states_fit = max(sizes) <= prefix_bytes
     state = state[:prefix_bytes] if state is not None and min(sizes) <= prefix_bytes else None
     run.tier = 0
     run.flags = 0 if state is None else HAS_STATE
     if state is None and (all_states_fit or not has_images):
-        return Draft(run, epoch, None, records.without_images())
+        return RunDraft(run, epoch, None, records.without_images())
     if all_states_fit:
         run.flags |= HAS_IMAGES
-        if all(map(UNDOES_SMALL.__and__, change_flags)):
-            run.flags |= ALL_STATES | ALL_IMAGES
+        if all(map(RESTORES_SMALL_PREFIX.__and__, change_flags)):
+            run.flags |= HAS_ALL_STATES | CAN_REBUILD_ALL_STATES
     elif has_images:
-        required_flags = (UNDOES_SMALL if size <= prefix_bytes and state is not None else UNDOES_ALL for size in sizes)
+        required_flags = (
+            RESTORES_SMALL_PREFIX if size <= prefix_bytes and state is not None else RESTORES_WHOLE_STATE
+            for size in sizes
+        )
         run.tier = IMAGES_TIER
         run.flags |= HAS_IMAGES
         if all(map(int.__and__, change_flags, required_flags)):
-            run.flags |= ALL_IMAGES
+            run.flags |= CAN_REBUILD_ALL_STATES
     else:
-        for position in range(len(heads)):
+        for position in range(len(metadata)):
             records.clip(position, prefix_bytes)
-    return Draft(run, epoch, state, records)
+    return RunDraft(run, epoch, state, records)
 
 
-def without_large_images(draft: Draft) -> Draft:
+def without_large_images(draft: RunDraft) -> RunDraft:
     """Drops the before-images that lie beyond the stored prefix of the state."""
-    prefix_bytes = prefix_bytes_of(draft.records.heads)
+    prefix_bytes = prefix_bytes_of(draft.records.metadata)
     return make_draft(draft.run, draft.records, draft.state, has_images=False, prefix_bytes=prefix_bytes)
 
 
-def slice_draft(draft: Draft, low: int, high: int) -> Draft:
-    """Returns the changes of a run after the version `low`, up to `high`. Raises BrokenDelta."""
+def slice_draft(draft: RunDraft, low: int, high: int) -> RunDraft:
+    """Returns the changes of a run after the version `low`, up to `high`. Raises CorruptDelta."""
     run, _, state, records = draft
     if (low, high) == (run.lvc, run.last_lvc):
         return draft
@@ -139,22 +146,22 @@ def slice_draft(draft: Draft, low: int, high: int) -> Draft:
         return _slice_thinned(draft, low, high)
     start = low - run.lvc
     stop = high - run.lvc
-    heads = records.heads
-    prefix_bytes = prefix_bytes_of(heads)
-    if state is not None and (heads[stop:, FLAGS] & UNDOES_SMALL).all():
+    metadata = records.metadata
+    prefix_bytes = prefix_bytes_of(metadata)
+    if state is not None and (metadata[stop:, FLAGS] & RESTORES_SMALL_PREFIX).all():
         older = memoryview(bytearray(state.ljust(prefix_bytes, b"\0")))
-        for position in range(len(heads) - 1, stop - 1, -1):
+        for position in range(len(metadata) - 1, stop - 1, -1):
             undo_in_prefix(older, records.ranges[position], records.images[position])
-        state = bytes(older[: int(heads[stop - 1, SIZE])])
+        state = bytes(older[: int(metadata[stop - 1, SIZE])])
     else:
         state = None
     changes = records.take(np.arange(start, stop))
-    part = Run.of(changes.heads, int(heads[start - 1, AT_MS]) if start else run.since_ms)
-    part.streak = 0 if start else run.streak
+    part = Run.of(changes.metadata, int(metadata[start - 1, AT_MS]) if start else run.since_ms)
+    part.author_streak = 0 if start else run.author_streak
     return make_draft(part, changes, state, has_images=bool(run.flags & HAS_IMAGES), prefix_bytes=prefix_bytes)
 
 
-def _slice_thinned(draft: Draft, low: int, high: int) -> Draft:
+def _slice_thinned(draft: RunDraft, low: int, high: int) -> RunDraft:
     """Returns a part of a thinned run.
 
     The individual changes are unknown, so the part keeps the times of the whole run as bounds. Changes that cannot be
@@ -167,7 +174,7 @@ def _slice_thinned(draft: Draft, low: int, high: int) -> Draft:
     if unattributed_changes := high - low - sum(summary.changes for summary in authors.values()):
         author = next(iter(run.authors)) if len(run.authors) == 1 else 0
         add_authors(authors, [(author, AuthorSummary(unattributed_changes, low + 1, high, run.first_ms, run.last_ms))])
-    part = msgspec.structs.replace(run, lvc=low, last_lvc=high, authors=authors, streak=0)
+    part = msgspec.structs.replace(run, lvc=low, last_lvc=high, authors=authors, author_streak=0)
     if low == run.lvc:
         if high == low + 1:
             part.last_ms = run.first_ms
@@ -178,18 +185,18 @@ def _slice_thinned(draft: Draft, low: int, high: int) -> Draft:
         part.first_index = run.last_index
     part.flags = 0
     part.since_ms = part.first_ms
-    return Draft(part, draft.epoch, None)
+    return RunDraft(part, draft.epoch, None)
 
 
-def split(draft: Draft) -> list[Draft]:
+def split(draft: RunDraft) -> list[RunDraft]:
     """Splits a run into parts of about RUN_BYTES, oldest first."""
-    if int(draft.records.heads[:, WRITTEN].sum()) <= RUN_BYTES:
+    if int(draft.records.metadata[:, WRITTEN_BYTES].sum()) <= RUN_BYTES:
         return [draft]
     part_of_change = np.cumsum([*map(len, draft.records.images)]) // RUN_BYTES
-    parts: list[Draft] = []
+    parts: list[RunDraft] = []
     base_lvc = draft.run.lvc
     boundary_lvcs = base_lvc + 1 + np.flatnonzero(np.diff(part_of_change))
-    with suppress(BrokenDelta):  # the rest stays in one part, and a read of the corrupt change reports it
+    with suppress(CorruptDelta):  # the rest stays in one part, and a read of the corrupt change reports it
         for boundary_lvc in boundary_lvcs[::-1].tolist():
             newer = slice_draft(draft, boundary_lvc, draft.run.last_lvc)
             draft = slice_draft(draft, base_lvc, boundary_lvc)
@@ -213,13 +220,13 @@ def coarsen(run: Run, block: Block, position: int) -> list[Run]:
         run.tier += 1
         run.block_id = 0
         return [run]
-    heads = block.heads[block.changes(position)]
-    minutes = _interval_of(heads[:, AT_MS], MINUTE_TIER)
+    metadata = block.metadata[block.change_rows(position)]
+    minutes = _interval_of(metadata[:, AT_MS], MINUTE_TIER)
     minute_starts = ((minutes[1:] != minutes[:-1]).nonzero()[0] + 1).tolist()
     parts = []
-    previous = NewestVersion(run.lvc, run.since_ms, next(iter(run.authors)), run.streak)
-    for start, stop in pairwise([0, *minute_starts, len(heads)]):
-        part = Run.of(heads[start:stop], 0)
+    previous = NewestVersion(run.lvc, run.since_ms, next(iter(run.authors)), run.author_streak)
+    for start, stop in pairwise([0, *minute_starts, len(metadata)]):
+        part = Run.of(metadata[start:stop], 0)
         part.set_predecessor(previous)
         part.tier = MINUTE_TIER
         parts.append(part)
@@ -227,7 +234,7 @@ def coarsen(run: Run, block: Block, position: int) -> list[Run]:
     return parts
 
 
-def with_states(parts: Sequence[Run], block: Block, position: int) -> list[Draft]:
+def drafts_with_initial_states(parts: Sequence[Run], block: Block, position: int) -> list[RunDraft]:
     """Creates drafts for the thinned parts of a run, each with the state before it if that can be rebuilt."""
     states: dict[int, bytes] = {}
     needed_lvcs = {part.lvc for part in parts}
@@ -235,13 +242,13 @@ def with_states(parts: Sequence[Run], block: Block, position: int) -> list[Draft
         states[0] = b""
         needed_lvcs.remove(0)
     if needed_lvcs:
-        with suppress(BrokenDelta):
+        with suppress(CorruptDelta):
             for lvc, size, state in block.states_newest_first(position, min(needed_lvcs)):
                 if lvc in needed_lvcs and size <= len(state):
                     states[lvc] = bytes(state[:size])
     for part in parts:
         part.flags = HAS_STATE if part.lvc in states else 0
-    return [Draft(part, block.epoch(position, part.lvc), states.get(part.lvc)) for part in parts]
+    return [RunDraft(part, block.epoch(position, part.lvc), states.get(part.lvc)) for part in parts]
 
 
 def try_append(previous: Run, run: Run) -> bool:

@@ -13,8 +13,8 @@ from contextlib import suppress
 from functools import partial
 
 from lastgood_server.node.archive.database import Database
-from lastgood_server.node.archive.deltas import BrokenDelta
-from lastgood_server.node.archive.drafts import Draft, slice_draft
+from lastgood_server.node.archive.deltas import CorruptDelta
+from lastgood_server.node.archive.drafts import RunDraft, slice_draft
 from lastgood_server.node.archive.inspection import fetch_rows, scan_keys
 from lastgood_server.node.archive.records import AT_MS
 from lastgood_server.node.archive.run import Run
@@ -57,15 +57,15 @@ def _erase_runs(runs: Runs, block_id: int, before_ms: int) -> None:
         return
     block = runs.verified_block(block_id)
     expired_runs: list[Run] = []
-    retained_parts: list[Draft] = []
+    retained_parts: list[RunDraft] = []
     for (uid, lvc), position in block.run_positions.items():
         if (run := runs.run(uid, "lvc = ? AND block = ? AND first_ms < ?", lvc, block_id, before_ms)) is None:
             continue
         expired_runs.append(run)
         if run.has_individual_changes and run.last_ms >= before_ms:
-            draft = Draft.read(run, block, position)
-            expired_count = int((draft.records.heads[:, AT_MS] >= before_ms).argmax())
-            with suppress(BrokenDelta):
+            draft = RunDraft.read(run, block, position)
+            expired_count = int((draft.records.metadata[:, AT_MS] >= before_ms).argmax())
+            with suppress(CorruptDelta):
                 retained_parts.append(slice_draft(draft, lvc + expired_count, run.last_lvc))
     runs.remove(expired_runs)
     runs.write(retained_parts, spared=False)
@@ -73,7 +73,7 @@ def _erase_runs(runs: Runs, block_id: int, before_ms: int) -> None:
 
 
 def _erase_samples(uid: int, before_ms: int, exact_bytes_max: int, samples: Samples) -> None:
-    head = samples.head(uid, "lvc = (SELECT lvc FROM space WHERE uid = head.uid)")
+    head = samples.find_chain_head(uid, "lvc = (SELECT lvc FROM space WHERE uid = head.uid)")
     if head is not None and head.size <= exact_bytes_max and head.made_ms < before_ms:
         samples.purge([uid])  # the changes file has all states after that head
     else:

@@ -53,7 +53,7 @@ def _eviction_rules(
     if 2 * sum(usage.spared_bytes for usage in usages) > nbytes:
         yield ThinningRule(tier, spared=True)
     yield ThinningRule(
-        tier, quiet_bytes=0 if tier == IMAGES_TIER else nbytes // (QUIET_DIVISOR * max(1, tier_space_count))
+        tier, quiet_space_bytes_max=0 if tier == IMAGES_TIER else nbytes // (QUIET_DIVISOR * max(1, tier_space_count))
     )
     yield ThinningRule(tier, spared=True)
 
@@ -84,19 +84,19 @@ class EvictionPlanner:
         capacity_bytes: int,
         space_count: int,
         *,
-        changes_ms: int,
+        detail_retention_ms: int,
         extra_limit_bytes: int,
     ) -> ChosenBatch | None:
         """Returns the file and the batch to thin next, or None if nothing needs to be thinned.
 
-        Extra detail is retained up to the age `changes_ms`, as long as the files use at most `extra_limit_bytes`.
+        Extra detail is retained up to the age `detail_retention_ms`, while the files use at most `extra_limit_bytes`.
         """
-        if (choice := self._next_expired_batch(files, now_ms, changes_ms)) is not None:
+        if (choice := self._next_expired_batch(files, now_ms, detail_retention_ms)) is not None:
             return choice
         step_bytes = min(capacity_bytes // EVICTION_STEP_DIVISOR, STEP_BYTES_MAX)
         used_bytes = total_used_bytes(files)
         if used_bytes > min(extra_limit_bytes, capacity_bytes - step_bytes) and now_ms > TIER_RETENTION_MS[0]:
-            choice = _oldest_batch(files, _extra_detail_rules(now_ms, changes_ms))
+            choice = _oldest_batch(files, _extra_detail_rules(now_ms, detail_retention_ms))
             if choice is not None:
                 return choice
 
@@ -112,14 +112,16 @@ class EvictionPlanner:
         self._plan_bytes_remaining -= step_bytes if choice is None else choice.batch.nbytes
         return choice
 
-    def _next_expired_batch(self, files: Sequence[ThinnableFile], now_ms: int, changes_ms: int) -> ChosenBatch | None:
+    def _next_expired_batch(
+        self, files: Sequence[ThinnableFile], now_ms: int, detail_retention_ms: int
+    ) -> ChosenBatch | None:
         """Continues the search for expired history. A new search begins at most once per minute."""
         if not self._expiry_rules and self._expiry_minute != now_ms // MINUTE_MS:
             self._expiry_minute = now_ms // MINUTE_MS
-            cutoffs = [(tier, now_ms - changes_ms) for tier in DETAIL_TIERS]
+            cutoffs = [(tier, now_ms - detail_retention_ms) for tier in DETAIL_TIERS]
             cutoffs += [(tier, now_ms - TIER_RETENTION_MS[tier]) for tier in TIERS[1:]]
             self._expiry_rules = [
-                ThinningRule(tier, expired_ms=cutoff_ms) for tier, cutoff_ms in cutoffs if cutoff_ms > 0
+                ThinningRule(tier, cutoff_ms=cutoff_ms) for tier, cutoff_ms in cutoffs if cutoff_ms > 0
             ]
         return _oldest_batch(files, self._expiry_rules)
 
@@ -129,14 +131,16 @@ def total_used_bytes(files: Sequence[ThinnableFile]) -> int:
     return sum(used_bytes for used_bytes, _ in sizes)
 
 
-def _extra_detail_rules(now_ms: int, changes_ms: int) -> list[ThinningRule]:
+def _extra_detail_rules(now_ms: int, detail_retention_ms: int) -> list[ThinningRule]:
     # Thinning detail that is over a week old produces minutes that have already expired, so these are removed first.
     rules = [
-        ThinningRule(tier, expired_ms=now_ms - TIER_RETENTION_MS[tier])
+        ThinningRule(tier, cutoff_ms=now_ms - TIER_RETENTION_MS[tier])
         for tier in TIERS[1:]
-        if TIER_RETENTION_MS[tier] < changes_ms
+        if TIER_RETENTION_MS[tier] < detail_retention_ms
     ]
-    rules += [ThinningRule(tier, expired_ms=now_ms - TIER_RETENTION_MS[0], is_extra=True) for tier in DETAIL_TIERS]
+    rules += [
+        ThinningRule(tier, cutoff_ms=now_ms - TIER_RETENTION_MS[0], is_extra_detail=True) for tier in DETAIL_TIERS
+    ]
     return rules
 
 

@@ -19,16 +19,16 @@ import zstandard
 
 from lastgood_server.node.archive.blocks import DamagedBlock
 from lastgood_server.node.archive.database import Database, UnknownFormat
-from lastgood_server.node.archive.deltas import BrokenDelta
+from lastgood_server.node.archive.deltas import CorruptDelta
 from lastgood_server.wal.disk import Disk
 
 DAMAGED_DIRECTORY: Final = "archive-damaged"
-SET_ASIDE_MAX: Final = 2  # corrupt copies that are retained of each file; the oldest is deleted first
+CORRUPT_COPIES_MAX: Final = 2  # corrupt copies that are retained of each file; the oldest is deleted first
 SUFFIXES: Final = ("-journal", "-wal", "")
 # SQLITE_ERROR reports a missing table or column, and thus a corrupt schema.
 CORRUPT_CODES: Final = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR)
-UNDECODABLE: Final = (zstandard.ZstdError, struct.error, UnicodeDecodeError, UnknownFormat)
-ERRORS: Final = (sqlite3.Error, OSError, *UNDECODABLE)
+DECODING_ERRORS: Final = (zstandard.ZstdError, struct.error, UnicodeDecodeError, UnknownFormat)
+ERRORS: Final = (sqlite3.Error, OSError, *DECODING_ERRORS)
 
 T = TypeVar("T")
 D = TypeVar("D", bound=Database)
@@ -86,7 +86,7 @@ class ArchiveFile(Generic[D]):
         fallback: T = default
         try:
             return fallback if self.opened is None else work(self.opened)
-        except (DamagedBlock, BrokenDelta) as error:
+        except (DamagedBlock, CorruptDelta) as error:
             self._on_damage(error)
         except ERRORS as error:
             self._handle_error(error)
@@ -113,7 +113,7 @@ class ArchiveFile(Generic[D]):
         error.__traceback__ = None  # its frames hold cursors, which would keep the closed file locked
         self._disconnect()
         primary_code = getattr(error, "sqlite_errorcode", 0) & 0xFF
-        if isinstance(error, UNDECODABLE) or primary_code in CORRUPT_CODES:
+        if isinstance(error, DECODING_ERRORS) or primary_code in CORRUPT_CODES:
             with suppress(OSError):  # the file stays, and the next error moves it
                 self._set_aside()
                 self._on_damage(error)
@@ -131,15 +131,15 @@ class ArchiveFile(Generic[D]):
         self.nbytes = 0
         for directory in (self._damaged_directory, self._directory):
             disk.fsync_dir(directory)
-        retained_times_ms = [*times_ms, at_ms][-SET_ASIDE_MAX:]
-        self.delete_set_aside(before_ms=retained_times_ms[0])
+        retained_times_ms = [*times_ms, at_ms][-CORRUPT_COPIES_MAX:]
+        self.delete_corrupt_copies(before_ms=retained_times_ms[0])
 
     def _set_aside_times_ms(self) -> list[int]:
         names = self._disk.listdir(self._damaged_directory) if self._disk.exists(self._damaged_directory) else []
         parts = (name.partition("-") for name in names)
         return sorted({int(at_ms) for at_ms, _, name in parts if at_ms.isdecimal() and name.startswith(self.name)})
 
-    def delete_set_aside(self, before_ms: int) -> None:
+    def delete_corrupt_copies(self, before_ms: int) -> None:
         """Deletes the corrupt copies that were set aside before that time. Raises OSError."""
         for at_ms in self._set_aside_times_ms():
             for path in (f"{self._damaged_directory}/{at_ms}-{self.name}{suffix}" for suffix in SUFFIXES):

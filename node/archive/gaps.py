@@ -1,7 +1,7 @@
 """The list of ranges that this node's archive lacks and should fetch from its peers (format.md, "archive").
 
 The list records the progress of fetching: it shrinks in the same transaction that stores the fetched runs. Reads do not
-depend on it to notice missing history; see `Runs.holes`.
+depend on it to notice missing history; see `Runs.missing_ranges`.
 """
 
 from __future__ import annotations
@@ -55,34 +55,34 @@ class GapSummary(NamedTuple):
 class Gaps:
     """Maintains the table `gap` in the changes file. Runs on the archive's thread; others may read the attributes.
 
-    `recorded_crc` is the checksum of the file's `ArchiveProgress`, or None if the file has none yet.
+    `progress_crc` is the checksum of the file's `ArchiveProgress`, or None if the file has none yet.
     """
 
-    def __init__(self, file: Database, recorded_crc: int | None) -> None:
+    def __init__(self, file: Database, progress_crc: int | None) -> None:
         self._file = file
-        self._recorded_crc = recorded_crc
+        self._progress_crc = progress_crc
         self._is_summary_current = False
         for table in TABLES:
             file.execute(table)
         # False if an older release may have left gaps without a row.
-        self.is_complete = file.is_new or file.execute("SELECT crc FROM listed").fetchone() == (recorded_crc,)
+        self.is_complete = file.is_new or file.execute("SELECT crc FROM listed").fetchone() == (progress_crc,)
         self.additions = 0  # how often gaps were added since the file was opened
         self.summary = GapSummary()
         self.refresh_summary()
 
-    def note_period_end(self, recorded_crc: int | None) -> None:
+    def store_progress_crc(self, progress_crc: int | None) -> None:
         """Stores the new checksum of the table `recorded`, to certify that the list is still complete."""
-        self._recorded_crc = recorded_crc
+        self._progress_crc = progress_crc
         if self.is_complete:
-            self._file.execute("INSERT OR REPLACE INTO listed VALUES(1, ?)", (recorded_crc,))
+            self._file.execute("INSERT OR REPLACE INTO listed VALUES(1, ?)", (progress_crc,))
 
     def mark_complete(self) -> None:
-        """Notes that the whole file has been searched for gaps."""
+        """Records that the whole file has been searched for gaps."""
         self.is_complete = True
-        self.note_period_end(self._recorded_crc)
+        self.store_progress_crc(self._progress_crc)
 
     def add(self, gaps: Sequence[Gap], kinds: Iterable[GapKind] = (GapKind.CHANGES,)) -> None:
-        """Lists newly discovered gaps, and updates the summary without scanning the table."""
+        """Registers newly discovered gaps, and updates the summary without scanning the table."""
         gaps = [gap for gap in gaps if not is_same_state(gap.low, gap.high)]
         if not gaps:
             return

@@ -1,4 +1,4 @@
-"""Scans the whole archive for unlisted gaps and for corruption.
+"""Scans the whole archive for unregistered gaps and for corruption.
 
 Each scan is a generator with short steps, so that reads and writes can run between them on the archive's thread.
 
@@ -37,13 +37,13 @@ def fetch_rows(database: Database, query: str, values: tuple[int, ...] = ()) -> 
     return database.execute(query, values).fetchall()
 
 
-def list_old_gaps(archive: Archive) -> Iterator[None]:
-    """Finds and lists the gaps that arose under release 0.6.0, which did not list them."""
+def register_legacy_gaps(archive: Archive) -> Iterator[None]:
+    """Finds and registers the gaps that arose under release 0.6.0, which had no list of gaps."""
     initial_database = archive.changes.opened
     for uid in scan_keys(archive.changes, "space", "uid"):
         gaps: list[Gap] = archive.changes.do(partial(_fetchable_gaps, uid=uid), [])
         archive.changes.do(partial(Runs.remove_gap_limits, ends_ms={gap.until_ms for gap in gaps}), None)
-        archive.list_gaps(gaps)
+        archive.register_gaps(gaps)
         yield None
     if archive.changes.opened is initial_database:  # otherwise an error has rolled some of them back
         archive.changes.do(lambda runs: runs.gaps.mark_complete(), None)
@@ -54,11 +54,14 @@ def _fetchable_gaps(runs: Runs, uid: int) -> list[Gap]:
     """Returns the ranges of a space's versions that no run covers, except those that are already known to be lost."""
     if (newest := runs.newest(uid)) is None:
         return []
-    holes = (hole._replace(until_ms=hole.until_ms or newest.made_ms) for hole in runs.holes(uid, 0, newest.lvc))
-    return [hole for hole in holes if not runs.gaps.overlaps(GapKind.LOST, hole)]
+    missing_ranges = (
+        missing_range._replace(until_ms=missing_range.until_ms or newest.made_ms)
+        for missing_range in runs.missing_ranges(uid, 0, newest.lvc)
+    )
+    return [missing_range for missing_range in missing_ranges if not runs.gaps.overlaps(GapKind.LOST, missing_range)]
 
 
-def check(archive: Archive, report: Callable[[str], None]) -> Iterator[None]:
+def verify_all_rows(archive: Archive, report: Callable[[str], None]) -> Iterator[None]:
     """Reads and verifies every row, and reports each corruption. Corrupt history becomes a gap."""
     passes = [(archive.changes, "block", "id", _check_block), (archive.changes, "space", "uid", _check_rows)]
     for file, table, column, verify in passes:
@@ -99,7 +102,7 @@ def _check_block(archive: Archive, block_id: int, runs: Runs) -> None:
 
 
 def _check_rows(archive: Archive, uid: int, runs: Runs) -> None:
-    """Deletes the rows of a space's runs that have a wrong checksum, and lists the resulting gaps."""
+    """Deletes the rows of a space's runs that have a wrong checksum, and registers the resulting gaps."""
     rows = runs.execute("SELECT * FROM run WHERE uid = ?", (uid,))
     corrupt_keys = [row[:2] for row in rows if not unpack_run_numbers(row)]  # (uid, lvc)
     if corrupt_keys:

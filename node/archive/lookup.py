@@ -27,7 +27,7 @@ from lastgood_server.node.archive.store import (
 DELTA_TIERS: Final = (*TIERS, LARGE_TIER)
 
 
-class Route(NamedTuple):
+class RebuildPlan(NamedTuple):
     """How to rebuild a state: begin with `complete_state`, or else with the caller's state, and apply `deltas`."""
 
     complete_state: Delta | None
@@ -69,7 +69,7 @@ def samples_around_time(
         )
         intervals += map(_interval_of, (*earlier_row, *next_by_version, *next_by_time))
     for condition in ("made_ms <= ? ORDER BY lvc DESC", "made_ms > ? ORDER BY lvc"):
-        if (head := store.head(uid, f"lvc < ? AND {condition}", newest.lvc, at_ms)) is not None:
+        if (head := store.find_chain_head(uid, f"lvc < ? AND {condition}", newest.lvc, at_ms)) is not None:
             intervals.append(_interval_of(head))
     before = max((interval for interval in intervals if interval.made_ms <= at_ms), default=None)
     later = (interval for interval in intervals if interval.made_ms > at_ms and (before is None or interval > before))
@@ -88,7 +88,9 @@ def reachable_chains(store: SampleStore, uid: int, down_to: int = -1) -> Iterato
             start_lvc = older_lvc
         yield range(start_lvc, head.lvc + 1)
         head = (
-            None if start_lvc < down_to else store.head(uid, "lvc < ? AND anchor NOT NULL ORDER BY lvc DESC", start_lvc)
+            None
+            if start_lvc < down_to
+            else store.find_chain_head(uid, "lvc < ? AND anchor NOT NULL ORDER BY lvc DESC", start_lvc)
         )
 
 
@@ -117,7 +119,10 @@ def samples_around_version(
             deltas += _deltas_in_row(store, uid, "level = ? AND newer_lvc > ? ORDER BY newer_lvc", tier, after_lvc)
         intervals += [VersionInterval(delta.newer_lvc, delta.newer_ms, delta.newer_ms) for delta in deltas]
         intervals += map(_interval_of, deltas)
-    heads = (store.head(uid, condition, lvc) for condition in ("lvc < ? ORDER BY lvc DESC", "lvc > ? ORDER BY lvc"))
+    heads = (
+        store.find_chain_head(uid, condition, lvc)
+        for condition in ("lvc < ? ORDER BY lvc DESC", "lvc > ? ORDER BY lvc")
+    )
     intervals += [_interval_of(head) for head in heads if head is not None]
     if (newest := store.newest(uid)) is not None:
         intervals.append(newest._replace(until_ms=newest.made_ms))
@@ -133,7 +138,7 @@ def retained_since(store: SampleStore, uid: int) -> list[int | None]:
     """
     oldest_lvc = min((span.start for span in reachable_chains(store, uid)), default=0)
     gap_ends_ms = dict(store.execute("SELECT level, end_ms FROM gap WHERE uid = ?", (uid,)))
-    oldest_head = store.head(uid, "anchor NOT NULL ORDER BY lvc")
+    oldest_head = store.find_chain_head(uid, "anchor NOT NULL ORDER BY lvc")
     since_ms: list[int | None] = []
     for tier in TIERS:
         condition = f"level IN ({DAY_TIER}, {LARGE_TIER})" if tier == DAY_TIER else f"level = {tier}"
@@ -145,8 +150,8 @@ def retained_since(store: SampleStore, uid: int) -> list[int | None]:
     return since_ms
 
 
-def find_route(store: SampleStore, uid: int, start_lvc: int | None, lvc: int) -> Route:
-    """Returns the route to the version `lvc` from the sample `start_lvc`, or from an anchor if that is None.
+def plan_rebuild(store: SampleStore, uid: int, start_lvc: int | None, lvc: int) -> RebuildPlan:
+    """Plans how to rebuild the version `lvc` from the sample `start_lvc`, or from an anchor if that is None.
 
     Raises LookupError if no chain contains the version.
     """
@@ -155,23 +160,31 @@ def find_route(store: SampleStore, uid: int, start_lvc: int | None, lvc: int) ->
     query = f"SELECT newer_lvc, level FROM step WHERE uid = ? AND {nearest_complete} LIMIT 1"
     complete_state_rows = [row for tier in TIERS for row in store.execute(query, (uid, COMPLETE_TIER_BASE + tier, lvc))]
     complete_lvc, tier = min(complete_state_rows, default=(None, 0))
-    head = None if start_lvc is not None else store.head(uid, "lvc >= ? AND anchor NOT NULL ORDER BY lvc", lvc)
+    head = (
+        None if start_lvc is not None else store.find_chain_head(uid, "lvc >= ? AND anchor NOT NULL ORDER BY lvc", lvc)
+    )
     newest_lvc = start_lvc if head is None else head.lvc
     if newest_lvc is None or newest_lvc < lvc:
-        raise LookupError(f"no chain has LVC {lvc}")
+        raise LookupError(f"no chain of deltas contains LVC {lvc}")
     if complete_lvc is not None and complete_lvc < newest_lvc:
-        return Route(_deltas_in_row(store, uid, nearest_complete, tier, lvc)[0], _path(store, uid, complete_lvc, lvc))
+        return RebuildPlan(
+            _deltas_in_row(store, uid, nearest_complete, tier, lvc)[0], _deltas_between(store, uid, complete_lvc, lvc)
+        )
     if head is None or head.anchor is None:
-        return Route(None, _path(store, uid, newest_lvc, lvc))
+        return RebuildPlan(None, _deltas_between(store, uid, newest_lvc, lvc))
     anchor = _deltas_in_row(store, uid, "level = ? AND newer_lvc = ?", ANCHOR_TIER, head.anchor)[0]
     if lvc <= anchor.lvc:
-        return Route(anchor, _path(store, uid, anchor.lvc, lvc))
-    # XOR deltas work in both directions. The route goes forward from the anchor to the head, and back from there,
+        return RebuildPlan(anchor, _deltas_between(store, uid, anchor.lvc, lvc))
+    # XOR deltas work in both directions. The rebuild goes forward from the anchor to the head, and back from there,
     # because thinning may already have deleted the fine deltas between the anchor and the target.
-    return Route(anchor, chain(_path(store, uid, newest_lvc, anchor.lvc), _path(store, uid, newest_lvc, lvc)), head)
+    return RebuildPlan(
+        anchor,
+        chain(_deltas_between(store, uid, newest_lvc, anchor.lvc), _deltas_between(store, uid, newest_lvc, lvc)),
+        head,
+    )
 
 
-def _path(store: SampleStore, uid: int, from_lvc: int, to_lvc: int) -> Iterator[Delta]:
+def _deltas_between(store: SampleStore, uid: int, from_lvc: int, to_lvc: int) -> Iterator[Delta]:
     """Yields the longest deltas that lead from one state to an older one. Raises LookupError."""
     row_cache: dict[int, Delta] = {}  # a row of tier 0 contains many deltas
     longest_delta = f"level IN {DELTA_TIERS[1:]} AND newer_lvc = ? AND lvc >= ? ORDER BY lvc"
@@ -219,7 +232,7 @@ def delta_from(store: SampleStore, uid: int, lvc: int) -> Delta | None:
     return delta or _first(_deltas_in_row(store, uid, "level = ? AND newer_lvc = ?", LARGE_TIER, lvc))
 
 
-def has_finer_path(store: SampleStore, uid: int, lvc: int) -> bool:
+def can_drop_deltas_across(store: SampleStore, uid: int, lvc: int) -> bool:
     """Returns whether the states before `lvc` are reachable from it without the merged deltas that span it."""
     query = f"SELECT min(lvc) FROM step WHERE uid = ? AND level IN {DELTA_TIERS} AND newer_lvc > ?"
     (oldest_lvc,) = store.execute(query, (uid, lvc)).fetchone()
@@ -229,7 +242,7 @@ def has_finer_path(store: SampleStore, uid: int, lvc: int) -> bool:
     return reached_lvc is not None
 
 
-def sampled_upto(store: SampleStore, uid: int, lvc: int) -> int:
+def newest_covered_lvc(store: SampleStore, uid: int, lvc: int) -> int:
     """Returns the newest version, at most `lvc`, that the deltas cover. Returns 0 if there is none."""
     query = f"SELECT max(newer_lvc) FROM step WHERE uid = ? AND level IN {DELTA_TIERS} AND lvc < ?"
     return min(lvc, int(store.execute(query, (uid, lvc)).fetchone()[0] or 0))

@@ -13,9 +13,9 @@ from typing import Final
 import zstandard
 
 from lastgood_server.node.archive import runs, store
-from lastgood_server.node.archive.blocks import Block, DamagedBlock, Encoded
-from lastgood_server.node.archive.deltas import BrokenDelta, decode
-from lastgood_server.node.archive.file import CORRUPT_CODES, UNDECODABLE
+from lastgood_server.node.archive.blocks import Block, DamagedBlock, EncodedBlock
+from lastgood_server.node.archive.deltas import CorruptDelta, decode
+from lastgood_server.node.archive.file import CORRUPT_CODES, DECODING_ERRORS
 from lastgood_server.node.archive.run import unpack_run_numbers
 from lastgood_server.node.archive.worker import CHANGES_FILE, SAMPLES_FILE
 from lastgood_server.wal.checks import Corrupt
@@ -79,8 +79,8 @@ def _check_changes(connection: sqlite3.Connection) -> Iterator[str]:
     decompressor = zstandard.ZstdDecompressor()
     for block_id, *parts in connection.execute("SELECT id, heads, ids, ranges, images FROM block"):
         try:
-            Block(Encoded(*parts), decompressor, block_id).check()
-        except (DamagedBlock, *UNDECODABLE) as error:
+            Block(EncodedBlock(*parts), decompressor, block_id).check()
+        except (DamagedBlock, *DECODING_ERRORS) as error:
             yield f"corrupt block {block_id}: {error}"
     for row in connection.execute("SELECT * FROM run"):
         if not unpack_run_numbers(row):
@@ -96,5 +96,5 @@ def _check_samples(connection: sqlite3.Connection) -> Iterator[str]:
         for uid, body in connection.execute(f"SELECT uid, CAST(body AS BLOB) FROM {table}"):
             try:
                 decode(decompressor.decompress(body), array("Q"))
-            except (BrokenDelta, TypeError, MemoryError, *UNDECODABLE) as error:
+            except (CorruptDelta, TypeError, MemoryError, *DECODING_ERRORS) as error:
                 yield f"a corrupt sample of the space with uid {uid}: {error}"

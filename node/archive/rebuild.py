@@ -10,8 +10,8 @@ from itertools import islice
 
 import numpy as np
 
-from lastgood_server.node.archive.deltas import BrokenDelta, Delta, DeltaMerger, StateRef, pages_max, remapped_pages
-from lastgood_server.node.archive.lookup import find_route
+from lastgood_server.node.archive.deltas import CorruptDelta, Delta, DeltaMerger, StateRef, pages_max, remapped_pages
+from lastgood_server.node.archive.lookup import plan_rebuild
 from lastgood_server.node.archive.step import OlderState
 from lastgood_server.node.archive.store import ChainHead, SampleStore
 
@@ -32,7 +32,7 @@ class Rebuild:
         self._steps: tuple[SampleStore, Iterator[OlderState]] | None = None
 
     def step(self, store: SampleStore) -> OlderState:
-        """Returns the next pages. Raises LookupError if a delta is missing, BrokenDelta, CorruptSlot."""
+        """Returns the next pages. Raises LookupError if a delta is missing, CorruptDelta, CorruptSlot."""
         self._steps = self._steps or (store, self._generate_steps(store))
         original_store, steps = self._steps
         if original_store is not store:  # the file was reopened after an error
@@ -45,7 +45,7 @@ class Rebuild:
     def _generate_steps(self, store: SampleStore) -> Iterator[OlderState]:
         uid = self.base.uid
         page_size = self.base.heap.page_size
-        complete_state, deltas, chain_head = find_route(
+        complete_state, deltas, chain_head = plan_rebuild(
             store, uid, None if self._from_anchor else self.base.lvc, self._lvc
         )
         if complete_state is not None:
@@ -66,7 +66,7 @@ class Rebuild:
         )
         self.checksum = 0 if metadata is None else metadata.checksum
         if chain_head is not None and not self.checksum:
-            raise BrokenDelta(f"the state of LVC {self._lvc} has no checksum and cannot be verified")
+            raise CorruptDelta(f"the state of LVC {self._lvc} has no checksum and cannot be verified")
         yield state if metadata is None else state._replace(epoch=metadata.epoch, size=metadata.size)
 
     def _replace_base(self, store: SampleStore, complete_state: Delta) -> Iterator[OlderState]:

@@ -26,7 +26,7 @@ DEFAULT_DETAIL_RETENTION_MS: Final = 7 * DAY_MS
 DETAIL_TIERS: Final = (IMAGES_TIER, TIERS[0])
 RESOLUTIONS: Final = range(3)  # resolutions whose retention is reported: each change, each second and each minute
 # Why retention is shorter than configured; see docs/history.md.
-Reason = Literal[
+RetentionReason = Literal[
     "archive_full", "disk_full", "write_rate", "gap", "max_age", "upgrade", "unavailable", "no_spare_space", "clock",
     "thinned",
 ]  # fmt: skip
@@ -57,9 +57,9 @@ class ThinningRule(NamedTuple):
     tier: int
     uid: int = 0  # if set, selects only the rows of this space
     spared: bool = False  # selects the rows that earlier rules have spared, instead of the others
-    quiet_bytes: int = 0  # spares the existing spaces that occupy at most this much of the tier
-    expired_ms: int = 0  # if set, selects exactly the rows that are older than this time, even spared ones
-    is_extra: bool = False  # these rows have not expired, but are extra detail whose disk space is needed
+    quiet_space_bytes_max: int = 0  # spares the existing spaces that occupy at most this much of the tier
+    cutoff_ms: int = 0  # if set, selects exactly the rows that are older than this time, even spared ones
+    is_extra_detail: bool = False  # these rows have not expired, but are extra detail whose disk space is needed
 
 
 class ThinningBatch(NamedTuple):

@@ -25,9 +25,9 @@ from lastgood_server.node.tables.lineage import RECOVERY_COUNTER_JUMP
 
 # Flags of a run.
 HAS_STATE: Final = 1  # some of its states can be read from this run alone
-ALL_STATES: Final = 2  # all of its states can be read from this run alone
+HAS_ALL_STATES: Final = 2  # all of its states can be read from this run alone
 HAS_IMAGES: Final = 4  # some of its changes can be undone, starting from a later state
-ALL_IMAGES: Final = 8  # each of its states can be read in one of these two ways
+CAN_REBUILD_ALL_STATES: Final = 8  # each of its states can be read in one of these two ways
 
 # Columns of the table `run`. The checksum covers those before BLOCK_COLUMN, and `facts`, a packed list of integers.
 LVC_COLUMN: Final = 1
@@ -41,11 +41,11 @@ _pack: Final = msgspec.msgpack.Encoder().encode
 _unpack: Final = msgspec.msgpack.Decoder(list[int]).decode
 
 
-def authors_in(heads: I64) -> dict[int, AuthorSummary]:
+def summarize_authors(metadata: I64) -> dict[int, AuthorSummary]:
     """Counts consecutive changes of one space by author."""
-    change_authors = heads[:, AUTHOR].tolist()
-    times_ms = heads[:, AT_MS].tolist()
-    first_lvc = int(heads[0, LVC])
+    change_authors = metadata[:, AUTHOR].tolist()
+    times_ms = metadata[:, AT_MS].tolist()
+    first_lvc = int(metadata[0, LVC])
     authors = {}
     for author in dict.fromkeys(change_authors):
         oldest = change_authors.index(author)
@@ -72,27 +72,27 @@ class Run(msgspec.Struct, gc=False):
     flags: int = 0
     block_id: int = 0  # 0 until the run is stored
     nbytes: int = 0  # its share of the disk space
-    streak: int = 0  # at least this many changes immediately before the run have the author of its first change
+    author_streak: int = 0  # the author of its first change also made at least this many immediately before the run
 
     @classmethod
-    def of(cls, heads: I64, since_ms: int) -> Run:
-        """Creates a run from rows of `Records.heads`. The version before them was current from `since_ms` on."""
-        first = heads[0].tolist()
-        last = heads[-1].tolist()
+    def of(cls, metadata: I64, since_ms: int) -> Run:
+        """Creates a run from rows of `Records.metadata`. The version before them was current from `since_ms` on."""
+        first = metadata[0].tolist()
+        last = metadata[-1].tolist()
         times_and_indexes = first[AT_MS], first[INDEX], last[AT_MS], last[INDEX]
-        return cls(first[UID], first[LVC] - 1, last[LVC], since_ms, *times_and_indexes, authors_in(heads))
+        return cls(first[UID], first[LVC] - 1, last[LVC], since_ms, *times_and_indexes, summarize_authors(metadata))
 
     def set_predecessor(self, previous: NewestVersion) -> None:
-        """Sets `since_ms` and `streak` from the version before the run."""
+        """Sets `since_ms` and `author_streak` from the version before the run."""
         self.since_ms = previous.made_ms
         continues_streak = previous.lvc == self.lvc and previous.author == next(iter(self.authors))
-        self.streak = previous.streak if continues_streak else 0
+        self.author_streak = previous.author_streak if continues_streak else 0
 
     def newest(self) -> NewestVersion:
         """Describes the version after the run."""
         if len(self.authors) == 1:
             return NewestVersion(
-                self.last_lvc, self.last_ms, next(iter(self.authors)), self.streak + self.last_lvc - self.lvc
+                self.last_lvc, self.last_ms, next(iter(self.authors)), self.author_streak + self.last_lvc - self.lvc
             )
         last_changes = sorted((summary.newest, author) for author, summary in self.authors.items())
         lvc_before_streak, _ = last_changes[-2]
@@ -117,7 +117,7 @@ class Run(msgspec.Struct, gc=False):
             self.last_ms - first_ms,
             self.last_index - self.first_index,
         ]
-        numbers.append(self.streak)
+        numbers.append(self.author_streak)
         for author, summary in self.authors.items():
             numbers += (
                 author,
@@ -137,7 +137,7 @@ class Run(msgspec.Struct, gc=False):
         if not (numbers := unpack_run_numbers(row)):
             return None
         uid, lvc, first_ms, first_index, tier, flags, block_id, nbytes, _, _ = row
-        change_count, idle_ms, duration_ms, index_span, streak, *author_numbers = numbers
+        change_count, idle_ms, duration_ms, index_span, author_streak, *author_numbers = numbers
         authors = {}
         for start in range(0, len(author_numbers), NUMBERS_PER_AUTHOR):
             author, count, oldest, newest, oldest_ms, newest_ms = author_numbers[start : start + NUMBERS_PER_AUTHOR]
@@ -145,7 +145,9 @@ class Run(msgspec.Struct, gc=False):
                 count, lvc + oldest, lvc + newest, first_ms + oldest_ms, first_ms + newest_ms
             )
         times_and_indexes = first_ms - idle_ms, first_ms, first_index, first_ms + duration_ms, first_index + index_span
-        return cls(uid, lvc, lvc + change_count, *times_and_indexes, authors, tier, flags, block_id, nbytes, streak)
+        return cls(
+            uid, lvc, lvc + change_count, *times_and_indexes, authors, tier, flags, block_id, nbytes, author_streak
+        )
 
 
 def unpack_run_numbers(row: Sequence[Any]) -> list[int]:
@@ -172,10 +174,10 @@ def is_same_state(lvc: int, later_lvc: int) -> bool:
 class NewestVersion(NamedTuple):
     """The newest archived version of a space, which was current from `made_ms` at the latest.
 
-    At least the last `streak` changes were made by `author`.
+    At least the last `author_streak` changes were made by `author`.
     """
 
     lvc: int
     made_ms: int
     author: int = 0
-    streak: int = 0
+    author_streak: int = 0

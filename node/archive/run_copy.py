@@ -2,7 +2,7 @@
 
 The sender calls `parcel_for`, and the receiver calls `store`. Uids, versions, times and author numbers are replicated,
 and no run depends on another. The archives of two nodes differ only in where their runs end, so the receiver slices
-each run to fit its *holes*, the ranges of versions that none of its own runs covers.
+each run to fit the ranges of versions that none of its own runs covers.
 
 node/archive/__init__.py defines the terms of the archive, such as run, tier, thinning, sample and anchor.
 """
@@ -16,15 +16,15 @@ from operator import attrgetter
 from typing import Final, NamedTuple, TypeAlias
 
 from lastgood_server.node.archive import activity, run_lookup
-from lastgood_server.node.archive.blocks import Block, DamagedBlock, Encoded
-from lastgood_server.node.archive.deltas import BrokenDelta
-from lastgood_server.node.archive.drafts import Draft, encode_drafts, slice_draft
+from lastgood_server.node.archive.blocks import Block, DamagedBlock, EncodedBlock
+from lastgood_server.node.archive.deltas import CorruptDelta
+from lastgood_server.node.archive.drafts import RunDraft, encode_drafts, slice_draft
 from lastgood_server.node.archive.gaps import Gap, GapKind
 from lastgood_server.node.archive.retention_tiers import RESOLUTIONS, TIER_RETENTION_MS
-from lastgood_server.node.archive.run import ALL_IMAGES, HAS_STATE, Run
+from lastgood_server.node.archive.run import CAN_REBUILD_ALL_STATES, HAS_STATE, Run
 from lastgood_server.node.archive.runs import Runs
 
-PARCEL_BYTES: Final = 1 << 20  # a parcel ends with the block that exceeds this
+PARCEL_BYTES: Final = 1 << 20  # the size limit of one response, which its last block may exceed
 # Special values of `unthinned_at_ms`, which select runs regardless of their age. Release 0.7.0 takes both as times at
 # which nothing had expired, and so responds as for WITH_STATES.
 WITH_STATES: Final = 1  # runs that have the state after every change
@@ -40,7 +40,7 @@ class Parcel(NamedTuple):
     `version_times` holds (uid, version, time) for the gaps of which the sender has no run, but knows when they ended.
     """
 
-    blocks: list[tuple[Encoded, list[RunRow]]]
+    blocks: list[tuple[EncodedBlock, list[RunRow]]]
     version_times: list[tuple[int, int, int]]
 
 
@@ -59,7 +59,10 @@ def _has_requested_detail(run: Run, unthinned_at_ms: int) -> bool:
     """Returns whether a run has the requested detail: by default, what TIER_RETENTION_MS promises for its age."""
     if unthinned_at_ms == WITH_AUTHORS:
         return run.has_individual_changes
-    return bool(run.flags & ALL_IMAGES) or run.last_ms < unthinned_at_ms - TIER_RETENTION_MS[max(0, run.tier - 1)]
+    return (
+        bool(run.flags & CAN_REBUILD_ALL_STATES)
+        or run.last_ms < unthinned_at_ms - TIER_RETENTION_MS[max(0, run.tier - 1)]
+    )
 
 
 def _runs_by_block(runs: Runs, gap: Gap, since_ms: int, unthinned_at_ms: int) -> Iterator[list[Run]]:
@@ -91,34 +94,34 @@ def parcel_for(runs: Runs, gaps: Sequence[Gap], since_ms: int, unthinned_at_ms: 
         runs_by_block.setdefault(block_id, {}).update(((run.uid, run.lvc), run) for run in group)
         nbytes += sum(run.nbytes for run in group)
 
-    parcel = Parcel([], [])
+    batch = Parcel([], [])
     for block_id, runs_by_key in runs_by_block.items():
         block = runs.verified_block(block_id)
         selected_runs = [run for _, run in sorted(runs_by_key.items())]
         parts = block.encoded
         if runs_by_key.keys() != block.run_positions.keys():  # the block also contains runs that were not requested
-            parts = encode_drafts([Draft.read(run, *runs.block_of(run)) for run in selected_runs], runs.compressor)
-        parcel.blocks.append((parts, [run.row() for run in selected_runs]))
+            parts = encode_drafts([RunDraft.read(run, *runs.block_of(run)) for run in selected_runs], runs.compressor)
+        batch.blocks.append((parts, [run.row() for run in selected_runs]))
     if not runs_by_block:
         for uid, _, high, _, until_ms in gaps:
-            if 0 < (made_ms := _current_since_ms(runs, uid, high)) < until_ms:
-                parcel.version_times.append((uid, high, made_ms))
-    return parcel
+            if 0 < (created_ms := _current_since_ms(runs, uid, high)) < until_ms:
+                batch.version_times.append((uid, high, created_ms))
+    return batch
 
 
 def _current_since_ms(runs: Runs, uid: int, lvc: int) -> int:
     """Returns the earliest time at which a version is known to have been current, or 0 if none is known."""
     if (run := runs.run(uid, "lvc = ?", lvc)) is not None:
         return run.since_ms
-    if (origin := run_lookup.origin(runs, uid, lvc)) is not None:
-        made_ms, _ = origin
-        return made_ms
+    if (time_and_author := run_lookup.time_and_author(runs, uid, lvc)) is not None:
+        created_ms, _ = time_and_author
+        return created_ms
     newest = runs.newest(uid)
     return newest.made_ms if newest is not None and newest.lvc == lvc else 0
 
 
 def store(runs: Runs, kind: GapKind, gaps: Sequence[Gap], parcel: Parcel, compared: set[int]) -> int:
-    """Stores the parts of a parcel that the file lacks, shrinks the gaps, and commits. Returns the number of new runs.
+    """Stores the received runs (`parcel`) that the file lacks, shrinks the gaps, and commits. Returns their number.
 
     `compared` holds the uids whose state has already been compared with this sender's, and is updated. Raises
     HistoryRejected.
@@ -131,9 +134,9 @@ def store(runs: Runs, kind: GapKind, gaps: Sequence[Gap], parcel: Parcel, compar
             block, received_runs = _decode_and_verify(runs, parts, rows)
             affected_uids.update(run.uid for run in received_runs)
             stored_count += _store_block(runs, block, received_runs, lvc_limits, compared)
-        for uid, lvc, made_ms in parcel.version_times:
+        for uid, lvc, created_ms in parcel.version_times:
             affected_uids.add(uid)
-            _backdate(runs, uid, lvc, made_ms)
+            _correct_creation_time(runs, uid, lvc, created_ms)
     finally:
         shrink_gaps(runs, kind, [gap for gap in gaps if gap.uid in affected_uids])
     runs.commit()
@@ -144,15 +147,20 @@ def shrink_gaps(runs: Runs, kind: GapKind, gaps: Sequence[Gap], new_kind: GapKin
     """Replaces listed gaps with their parts that are still missing, optionally of a new kind, and returns these."""
     remaining = []
     for gap in gaps:
-        for hole in runs.holes(gap.uid, gap.low, gap.high):
-            until_ms = min(gap.until_ms, hole.until_ms or _current_since_ms(runs, gap.uid, hole.high) or gap.until_ms)
-            remaining.append(hole._replace(since_ms=max(gap.since_ms, hole.since_ms), until_ms=until_ms))
+        for missing_range in runs.missing_ranges(gap.uid, gap.low, gap.high):
+            until_ms = min(
+                gap.until_ms,
+                missing_range.until_ms or _current_since_ms(runs, gap.uid, missing_range.high) or gap.until_ms,
+            )
+            remaining.append(
+                missing_range._replace(since_ms=max(gap.since_ms, missing_range.since_ms), until_ms=until_ms)
+            )
     runs.gaps.remove(kind, gaps)
     runs.gaps.put(kind if new_kind is None else new_kind, remaining)
     return remaining
 
 
-def _decode_and_verify(runs: Runs, parts: Encoded, rows: Sequence[RunRow]) -> tuple[Block, list[Run]]:
+def _decode_and_verify(runs: Runs, parts: EncodedBlock, rows: Sequence[RunRow]) -> tuple[Block, list[Run]]:
     try:
         block = Block(parts, runs.decompressor)
         block.check()
@@ -167,30 +175,37 @@ def _decode_and_verify(runs: Runs, parts: Encoded, rows: Sequence[RunRow]) -> tu
 def _store_block(
     runs: Runs, block: Block, received_runs: list[Run], lvc_limits: dict[int, int], compared_uids: set[int]
 ) -> int:
-    """Stores the parts of a received block that fill holes, and returns their number.
+    """Stores the parts of a received block that the file lacks, and returns their number.
 
     `lvc_limits` maps each uid to the highest version that may be fetched. This node records later versions itself.
     """
-    runs_and_holes = [
-        (run, hole)
+    runs_and_ranges = [
+        (run, missing_range)
         for run in received_runs
-        for hole in runs.holes(run.uid, run.lvc, min(run.last_lvc, lvc_limits[run.uid]))[::-1]
+        for missing_range in runs.missing_ranges(run.uid, run.lvc, min(run.last_lvc, lvc_limits[run.uid]))[::-1]
     ]
     # A marker is a run without changes that holds the last state before a gap. It must be removed, because it has the
     # same primary key as the fetched run.
     markers = {
-        hole: marker for _, hole in runs_and_holes if (marker := runs.run(hole.uid, "lvc = ?", hole.low)) is not None
+        missing_range: marker
+        for _, missing_range in runs_and_ranges
+        if (marker := runs.run(missing_range.uid, "lvc = ?", missing_range.low)) is not None
     }
     received_ranges = [(run.uid, run.lvc, run.last_lvc) for run in received_runs]
-    needs_entire_block = received_ranges == [(hole.uid, hole.low, hole.high) for _, hole in runs_and_holes]
-    for run, hole in runs_and_holes[::-1]:
+    needs_entire_block = received_ranges == [
+        (missing_range.uid, missing_range.low, missing_range.high) for _, missing_range in runs_and_ranges
+    ]
+    for run, missing_range in runs_and_ranges[::-1]:
         if run.has_individual_changes and run.uid not in compared_uids:
-            _require_same_state(runs, block, run, hole.high)
+            _require_same_state(runs, block, run, missing_range.high)
             compared_uids.add(run.uid)
     drafts = (
         []
         if needs_entire_block
-        else [_slice_to_hole(runs, block, run, hole, markers.get(hole)) for run, hole in runs_and_holes]
+        else [
+            _slice_to_range(runs, block, run, missing_range, markers.get(missing_range))
+            for run, missing_range in runs_and_ranges
+        ]
     )
     runs.remove([*markers.values()])
     if needs_entire_block:
@@ -199,14 +214,14 @@ def _store_block(
     stored_runs = received_runs if needs_entire_block else [draft.run for draft in drafts]
     activity.count_runs(runs, stored_runs)
     for run in stored_runs:
-        _backdate(runs, run.uid, run.last_lvc, run.last_ms)
+        _correct_creation_time(runs, run.uid, run.last_lvc, run.last_ms)
         # The sender may have had less detail than this node would have kept. A run without flags has no states.
         if run.tier > 0 and run.flags:
             for resolution in RESOLUTIONS[: run.tier + 1]:
                 runs.limit_retention(0, resolution, run.last_ms, "thinned")
         elif run.tier == 0 and not run.flags:
             runs.limit_retention(run.uid, 0, run.last_ms, "thinned")
-    return len(runs_and_holes)
+    return len(runs_and_ranges)
 
 
 def _require_same_state(runs: Runs, block: Block, run: Run, lvc: int) -> None:
@@ -219,42 +234,47 @@ def _require_same_state(runs: Runs, block: Block, run: Run, lvc: int) -> None:
         for version, size, state in block.states_newest_first(block.run_positions[run.uid, run.lvc], lvc):
             if version == lvc and size <= len(state) and state[:size] != local_content:
                 raise HistoryRejected(f"version {lvc} differs from the one on this node", run.uid)
-    except BrokenDelta as error:
+    except CorruptDelta as error:
         raise HistoryRejected(str(error), run.uid) from error
 
 
-def _slice_to_hole(runs: Runs, block: Block, run: Run, hole: Gap, marker: Run | None) -> Draft:
-    """Returns the part of a received run that fills a hole. Raises HistoryRejected.
+def _slice_to_range(runs: Runs, block: Block, run: Run, missing_range: Gap, marker: Run | None) -> RunDraft:
+    """Returns the part of a received run that fills a missing range. Raises HistoryRejected.
 
-    `marker` is this node's run without changes that holds the last state before the hole, if there is one.
+    `marker` is this node's run without changes that holds the last state before that range, if there is one.
     """
     try:
-        draft = slice_draft(Draft.read(run, block, block.run_positions[run.uid, run.lvc]), hole.low, hole.high)
-    except BrokenDelta as error:
+        draft = slice_draft(
+            RunDraft.read(run, block, block.run_positions[run.uid, run.lvc]), missing_range.low, missing_range.high
+        )
+    except CorruptDelta as error:
         raise HistoryRejected(str(error), run.uid) from error
     if run.has_individual_changes:
         return draft
     # The times of a thinned part are only bounds, which must not reach into this node's own runs.
     part = draft.run
-    if hole.high < run.last_lvc and (next_run := runs.run(run.uid, "lvc = ?", hole.high)) is not None:
+    if missing_range.high < run.last_lvc and (next_run := runs.run(run.uid, "lvc = ?", missing_range.high)) is not None:
         part.last_ms = min(part.last_ms, next_run.since_ms)
         part.last_index = min(part.last_index, next_run.first_index)
-    if hole.low > run.lvc and (previous_run := runs.run(run.uid, "lvc <= ? ORDER BY lvc DESC", hole.low)) is not None:
+    if (
+        missing_range.low > run.lvc
+        and (previous_run := runs.run(run.uid, "lvc <= ? ORDER BY lvc DESC", missing_range.low)) is not None
+    ):
         increment = 1 if marker is None else 0  # a marker already ends after the last known moment
         part.first_ms = max(part.first_ms, previous_run.last_ms + increment)
         part.first_index = max(part.first_index, previous_run.last_index + increment)
         part.since_ms = previous_run.last_ms if marker is None else marker.since_ms
         if marker is not None:
             part.flags = marker.flags & HAS_STATE
-            return Draft.read(marker, *runs.block_of(marker))._replace(run=part)
+            return RunDraft.read(marker, *runs.block_of(marker))._replace(run=part)
     return draft
 
 
-def _backdate(runs: Runs, uid: int, lvc: int, made_ms: int) -> None:
-    """Records that version `lvc`, which follows a gap, was created at `made_ms`, if that is earlier than assumed."""
+def _correct_creation_time(runs: Runs, uid: int, lvc: int, created_ms: int) -> None:
+    """Records that version `lvc`, which follows a gap, was created at `created_ms`, if that is earlier than assumed."""
     if (next_run := runs.run(uid, "lvc = ?", lvc)) is not None:
-        if made_ms < next_run.since_ms:
-            next_run.since_ms = made_ms
+        if created_ms < next_run.since_ms:
+            next_run.since_ms = created_ms
             runs.put([next_run])
-    elif (newest := runs.newest(uid)) is not None and newest.lvc == lvc and made_ms < newest.made_ms:
-        runs.set_newest({uid: newest._replace(made_ms=made_ms)})
+    elif (newest := runs.newest(uid)) is not None and newest.lvc == lvc and created_ms < newest.made_ms:
+        runs.set_newest({uid: newest._replace(made_ms=created_ms)})

@@ -4,8 +4,9 @@ Nodes sample different versions. The receiver therefore extends its own chain of
 a delta that it computes from its oldest sample to the peer's next older one, and then by the peer's deltas. Each step
 leaves a valid chain, whose oldest version shows where to resume.
 
-A *hole* is the range between two of the receiver's samples in which it lacks samples. store.py explains chains, heads
-and anchors.
+A *gap* is a range of versions that is registered to be fetched. An *unsampled range* (`hole`) lies between two of the
+receiver's samples, and is the next one to fill. The *head* of a chain is its newest state, and its *anchor* is a state
+that is stored completely. The SQL column `level` holds the *tier*, which is the resolution of a delta (store.py).
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from lastgood_server.node.archive.gaps import GAP_MS, Gap
 from lastgood_server.node.archive.retention_tiers import DAY_TIER, MINUTE_MS
 from lastgood_server.node.archive.run_copy import PARCEL_BYTES, HistoryRejected
 from lastgood_server.node.archive.sampling import Samples
-from lastgood_server.node.archive.store import LARGE_TIER, DeltaRow, TooLarge, VersionInterval
+from lastgood_server.node.archive.store import LARGE_TIER, DeltaRow, DeltaTooLarge, VersionInterval
 from lastgood_server.node.pages.heap import CorruptSlot
 
 DELTAS_MAX: Final = 4_096  # in one offer
@@ -51,8 +52,8 @@ def offer_for(samples: Samples, gap: Gap, since_ms: int, *, with_rows: bool) -> 
     deltas: list[Delta] = []
     nbytes = 0
     for delta_tier, delta in lookup.finest_deltas_from(samples, gap.uid, gap.high) if with_rows else ():
-        is_full = nbytes >= PARCEL_BYTES or len(deltas) >= DELTAS_MAX
-        # Another member may have the samples that this one has skipped, so the receiver chooses a sender again there.
+        is_full = nbytes >= PARCEL_BYTES or len(deltas) >= DELTAS_MAX  # the limits of one response
+        # Another member may have the samples that this one has skipped, so the offer ends before them.
         skips_samples = delta_tier == 0 and delta.newer_ms - delta.until_ms > MINUTE_MS
         is_too_old = delta.lvc <= gap.low or delta.until_ms < since_ms
         needs_new_offer = is_full or skips_samples or delta_tier != tier
@@ -74,9 +75,9 @@ def offer_for(samples: Samples, gap: Gap, since_ms: int, *, with_rows: bool) -> 
 
 
 def hole_in(samples: Samples, gap: Gap) -> Gap | None:
-    """Returns the newest hole in a gap, or None. Its `low` is -1 if this node has no older sample.
+    """Returns the newest unsampled range of a gap, or None. Its `low` is -1 if this node has no older sample.
 
-    The file must have a sample of the version `gap.high` or later.
+    `samples` must contain a sample of the version `gap.high` or later.
     """
     uid = gap.uid
     _, after = lookup.samples_around_version(samples, uid, gap.high - 1)
@@ -95,27 +96,38 @@ def hole_in(samples: Samples, gap: Gap) -> Gap | None:
 
 
 def is_bridged(samples: Samples, hole: Gap) -> bool:
-    """Returns whether a delta leads across a hole, because the undo log still had the state before it."""
+    """Returns whether a delta leads across an unsampled range.
+
+    The sampler writes such a delta if the undo log still has the state before the range.
+    """
     return lookup.delta_from(samples, hole.uid, hole.high) is not None
 
 
 def split_chain_at_hole(samples: Samples, hole: Gap, newer: StateRef) -> bool:
-    """Splits a chain at the delta that leads across a hole.
+    """Splits a chain at the delta that leads across an unsampled range.
 
-    The older part keeps the anchor, and `newer`, the state after the hole, becomes the anchor of the newer part.
+    The older part keeps the anchor, and `newer`, the state after the range, becomes the anchor of the newer part.
     Returns False if that is not possible.
     """
     uid = hole.uid
-    bridge = lookup.delta_from(samples, uid, hole.high)
-    head = samples.head(uid, "lvc >= ? ORDER BY lvc", hole.high)
-    if bridge is None or head is None or head.anchor is None or head.anchor > bridge.lvc:
+    spanning_delta = lookup.delta_from(samples, uid, hole.high)
+    head = samples.find_chain_head(uid, "lvc >= ? ORDER BY lvc", hole.high)
+    if spanning_delta is None or head is None or head.anchor is None or head.anchor > spanning_delta.lvc:
         return False
-    if not lookup.has_finer_path(samples, uid, bridge.lvc) or not samples.try_anchor(newer):
+    if not lookup.can_drop_deltas_across(samples, uid, spanning_delta.lvc) or not samples.try_store_anchor(newer):
         return False
     samples.execute("UPDATE head SET anchor = ? WHERE uid = ? AND lvc = ?", (newer.lvc, uid, head.lvc))
-    older_head = bridge.lvc, bridge.epoch, bridge.size, bridge.checksum, bridge.made_ms, bridge.until_ms, head.anchor
+    older_head = (
+        spanning_delta.lvc,
+        spanning_delta.epoch,
+        spanning_delta.size,
+        spanning_delta.checksum,
+        spanning_delta.made_ms,
+        spanning_delta.until_ms,
+        head.anchor,
+    )
     samples.execute("INSERT INTO head VALUES(?, ?, ?, ?, ?, ?, ?, ?)", (uid, *older_head))
-    samples.clear(uid, bridge.lvc, hole.high)
+    samples.delete_deltas_between(uid, spanning_delta.lvc, hole.high)
     samples.commit()
     return True
 
@@ -125,17 +137,17 @@ def add_bridge(samples: Samples, newer: StateRef, older: StateRef, offer: Sample
 
     This fails if the delta exceeds the disk budget or a page is corrupt.
     """
-    samples.clear(newer.uid, older.lvc, newer.lvc)
+    samples.delete_deltas_between(newer.uid, older.lvc, newer.lvc)
     try:
         delta, is_large = samples.compute_delta(newer, older, offer.newest_sample.until_ms)
-    except (CorruptSlot, TooLarge):
+    except (CorruptSlot, DeltaTooLarge):
         return False
     _insert_rows(samples, newer.uid, LARGE_TIER if is_large else offer.tier, [[delta]])
     return True
 
 
 def add_rows(samples: Samples, hole: Gap, offer: SampleOffer) -> bool:
-    """Extends the chain that begins at the end of a hole by the peer's deltas. Raises HistoryRejected.
+    """Extends the chain that begins at the end of an unsampled range by the peer's deltas. Raises HistoryRejected.
 
     Always returns True, so that the caller can handle the result like that of `add_bridge`.
     """
@@ -143,7 +155,7 @@ def add_rows(samples: Samples, hole: Gap, offer: SampleOffer) -> bool:
         rows = [samples.decode_row(*row) for row in offer.rows]
     except zstandard.ZstdError as error:
         raise HistoryRejected(f"a row of samples is damaged: {error}") from error
-    samples.clear(hole.uid, rows[-1][-1].lvc, hole.high)
+    samples.delete_deltas_between(hole.uid, rows[-1][-1].lvc, hole.high)
     _insert_rows(samples, hole.uid, offer.tier, rows)
     return True
 
@@ -154,7 +166,7 @@ def _insert_rows(samples: Samples, uid: int, tier: int, rows: Sequence[Sequence[
     newest = rows[0][0]
     for deltas in rows:
         samples.insert(uid, tier, DeltaRow.of(*deltas))
-    samples.cover(uid, since_ms=oldest.until_ms)
+    samples.merge_into_coarser_tiers(uid, since_ms=oldest.until_ms)
     samples.execute(
         "UPDATE gap SET end_ms = ? WHERE uid = ? AND level >= ? AND end_ms BETWEEN ? AND ?",
         (oldest.made_ms, uid, min(tier, DAY_TIER), oldest.made_ms, newest.newer_ms + GAP_MS),
@@ -163,8 +175,11 @@ def _insert_rows(samples: Samples, uid: int, tier: int, rows: Sequence[Sequence[
 
 
 def close(samples: Samples, hole: Gap, *, is_filled: bool) -> None:
-    """Finishes a hole for which the peers have no more samples. `is_filled` means that some peer has no gap there."""
-    samples.cover(hole.uid)
+    """Finishes an unsampled range for which the peers have no more samples.
+
+    With `is_filled`, a peer has confirmed that nothing is missing there, so the range no longer counts as a gap.
+    """
+    samples.merge_into_coarser_tiers(hole.uid)
     if is_filled:
         samples.execute("DELETE FROM gap WHERE uid = ? AND end_ms <= ?", (hole.uid, hole.until_ms + GAP_MS))
     samples.commit()

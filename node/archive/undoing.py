@@ -10,20 +10,20 @@ from collections.abc import Callable
 
 from isal.isal_zlib import crc32
 
-from lastgood_server.node.archive.deltas import BrokenDelta
+from lastgood_server.node.archive.deltas import CorruptDelta
 from lastgood_server.node.archive.step import CHECK_MASK, RANGE, UNCHECKED
 from lastgood_server.node.pages.digest import Buffer
 
 
 def undo_in_prefix(state: memoryview, ranges: bytes, images: bytes) -> None:
-    """Undoes one change in the leading bytes of a state. Raises BrokenDelta."""
+    """Undoes one change in the leading bytes of a state. Raises CorruptDelta."""
     image_stop = len(images)
     for offset, length, image_bytes, check in reversed([*RANGE.iter_unpack(ranges)]):
         target = state[offset : offset + length]
         image_start = image_stop - image_bytes
         bytes_in_prefix = len(target)
         if bytes_in_prefix == length and check != UNCHECKED and crc32(target) & CHECK_MASK != check:
-            raise BrokenDelta(f"the {length} bytes at offset {offset} do not match their checksum")
+            raise CorruptDelta(f"the {length} bytes at offset {offset} do not match their checksum")
         image = images[image_start:image_stop]
         target[:] = image if image_bytes == bytes_in_prefix else image[:bytes_in_prefix].ljust(bytes_in_prefix, b"\0")
         image_stop = image_start
@@ -38,7 +38,7 @@ class UndoBuffer:
         self._page_size = page_size
 
     def undo(self, ranges: bytes, images: bytes) -> set[int]:
-        """Undoes one change, and returns the pages that it touched. Raises BrokenDelta or CorruptSlot."""
+        """Undoes one change, and returns the pages that it touched. Raises CorruptDelta or CorruptSlot."""
         touched_pages: set[int] = set()
         image_stop = len(images)
         for offset, length, image_bytes, check in reversed([*RANGE.iter_unpack(ranges)]):
@@ -55,6 +55,6 @@ class UndoBuffer:
                 restored_bytes += len(target)
                 touched_pages.add(page)
             if check not in (UNCHECKED, crc & CHECK_MASK):
-                raise BrokenDelta(f"the {length} bytes at offset {offset} do not match their checksum")
+                raise CorruptDelta(f"the {length} bytes at offset {offset} do not match their checksum")
             image_stop -= image_bytes
         return touched_pages

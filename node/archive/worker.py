@@ -23,7 +23,7 @@ from msgspec.structs import replace
 from lastgood_server.node.archive import lookup, run_lookup
 from lastgood_server.node.archive.blocks import DamagedBlock
 from lastgood_server.node.archive.database import Database
-from lastgood_server.node.archive.deltas import BrokenDelta, DeltaMerger, SamplePair, StateRef
+from lastgood_server.node.archive.deltas import CorruptDelta, DeltaMerger, SamplePair, StateRef
 from lastgood_server.node.archive.eviction import EVICTION_STEP_DIVISOR, EvictionPlanner, total_used_bytes
 from lastgood_server.node.archive.file import ArchiveFile, Connect
 from lastgood_server.node.archive.gaps import GAP_TOLERANCES_MS, Gap, GapKind
@@ -36,7 +36,7 @@ from lastgood_server.node.archive.retention_tiers import (
     RESOLUTIONS,
     TIER_RETENTION_MS,
     TIERS,
-    Reason,
+    RetentionReason,
     SpaceLifecycle,
     ThinnableFile,
     ThinningBatch,
@@ -96,7 +96,7 @@ class Archive:
         self._eviction = EvictionPlanner()
         self.disk_budget = DiskBudget(0, 0)
         self.changes_ms = TIER_RETENTION_MS[0]  # the age at which extra detail expires
-        self._extra_bytes = 0
+        self._extra_detail_bytes = 0
         self._extra_measured_ms = 0
         self._changes_bytes = 0  # the bytes in use in the changes file, as last measured
         self._thinning_backlog_bytes = 0  # how much must be thinned to make up for that file's growth
@@ -112,7 +112,7 @@ class Archive:
         self.last_damage = str(error)
         self.lose(Loss("damaged"))
         if isinstance(error, DamagedBlock) and error.block_id:
-            self.changes.do(partial(Runs.discard, block_id=error.block_id), None)
+            self.changes.do(partial(Runs.discard_corrupt_block, block_id=error.block_id), None)
 
     @property
     def failures(self) -> int:
@@ -128,7 +128,7 @@ class Archive:
         return self.changes.nbytes + self.samples.nbytes
 
     @property
-    def is_behind(self) -> bool:
+    def must_thin_first(self) -> bool:
         """Whether thinning must continue before more changes are written, to limit the size of the files."""
         return self._thinning_backlog_bytes > 0 and self.nbytes > self.disk_budget.nbytes
 
@@ -150,7 +150,7 @@ class Archive:
             if budget.free_bytes <= 0:
                 file.do(_try_truncate_wal, None)
         if self.samples.opened is not None and self.samples.opened.is_new:
-            self.samples.opened.is_new = not self.changes.do(_list_all_samples, False)
+            self.samples.opened.is_new = not self.changes.do(_register_all_samples_as_missing, False)
         self.changes.do(lambda runs: runs.gaps.refresh_summary(), None)
         used_bytes, self.changes.nbytes = self.changes.do(Database.sizes, (0, 0))
         if self._changes_bytes:  # new bytes may have to be thinned once in each tier
@@ -160,17 +160,17 @@ class Archive:
         if self.samples.opened is not None:
             self.samples.opened.budget = budget
             self.samples.opened.changes_file_bytes = used_bytes
-            self.samples.opened.changes_ms = self.changes_ms
-            self.samples.opened.extra_bytes = partial(self._measure_extra_bytes, now_ms)
+            self.samples.opened.detail_retention_ms = self.changes_ms
+            self.samples.opened.measure_extra_detail_bytes = partial(self._measure_extra_detail_bytes, now_ms)
 
-    def _measure_extra_bytes(self, now_ms: int) -> int:
+    def _measure_extra_detail_bytes(self, now_ms: int) -> int:
         """Returns the approximate size of the extra detail. Runs within a task of the samples file."""
         if self.samples.opened is not None and abs(now_ms - self._extra_measured_ms) >= EXTRA_MEASUREMENT_INTERVAL_MS:
             before_ms = now_ms - TIER_RETENTION_MS[0]
-            self._extra_bytes = self.samples.opened.detail_bytes(before_ms)
-            self._extra_bytes += self.changes.do(partial(Runs.detail_bytes, before_ms=before_ms), 0)
+            self._extra_detail_bytes = self.samples.opened.detail_bytes(before_ms)
+            self._extra_detail_bytes += self.changes.do(partial(Runs.detail_bytes, before_ms=before_ms), 0)
             self._extra_measured_ms = now_ms
-        return self._extra_bytes
+        return self._extra_detail_bytes
 
     def close(self) -> None:
         """Writes the pending deltas, and closes the files."""
@@ -180,7 +180,7 @@ class Archive:
 
     # ------------------------------------------------------------ gaps
 
-    def sample(self, pairs: list[SamplePair], exact_bytes_max: int) -> None:
+    def record_samples(self, pairs: list[SamplePair], exact_bytes_max: int) -> None:
         """Records samples (see `Samples.record`), and handles any gaps before them."""
 
         def with_previous_end(samples: Samples, first_of_chain: SamplePair) -> SamplePair:
@@ -201,34 +201,34 @@ class Archive:
             return gaps
 
         for gap in self.samples.do(record, []):
-            self.note_unsampled(gap)
+            self.register_sample_gap(gap)
 
-    def note_unsampled(self, gap: Gap) -> None:
-        """Lists a range without samples to be fetched, unless it is shorter than about a minute."""
+    def register_sample_gap(self, gap: Gap) -> None:
+        """Registers a range without samples to be fetched, unless it is shorter than about a minute."""
         if gap.until_ms - gap.since_ms > GAP_TOLERANCES_MS[-1]:
             self.changes.do(partial(_add_gaps, gaps=[gap], kinds=[GapKind.SAMPLES]), None)
             self._commit()
         else:  # a few seconds are not worth the anchor that filling them may cost
             self.abandon_gap(gap, GapKind.SAMPLES)
 
-    def note_gaps(self, gaps: list[Gap], until_ms: int) -> None:
-        """Lists changes that were missed between the last archived period and `until_ms`."""
+    def register_missed_changes(self, gaps: list[Gap], until_ms: int) -> None:
+        """Registers changes that were missed between the last archived period and `until_ms`."""
         if gaps and (runs := self.changes.opened) is not None:
-            self.list_gaps([gap._replace(since_ms=runs.recorded.until_ms, until_ms=until_ms) for gap in gaps])
+            self.register_gaps([gap._replace(since_ms=runs.progress.until_ms, until_ms=until_ms) for gap in gaps])
 
-    def list_gaps(self, gaps: list[Gap]) -> None:
-        """Lists gaps, so that both their changes and their samples are fetched."""
+    def register_gaps(self, gaps: list[Gap]) -> None:
+        """Registers gaps, so that both their changes and their samples are fetched."""
 
         def without_sampled_time(samples: Samples) -> list[Gap]:
             """Sets the duration of a gap to zero if the samples of a release before 0.6.0 cover it.
 
             Those releases recorded only samples, so each of their spaces begins with a gap in the changes file.
             """
-            legacy_until_ms = samples.recorded_ms
+            legacy_until_ms = samples.legacy_until_ms
             if not legacy_until_ms or self.changes.opened is None or all(gap.low for gap in gaps):
                 return gaps
             for resolution in RESOLUTIONS[1:]:
-                self._limit_retention(0, [resolution], samples.complete_since_ms(resolution - 1), "upgrade")
+                self._limit_retention(0, [resolution], samples.legacy_retained_since_ms(resolution - 1), "upgrade")
 
             def is_sampled(gap: Gap) -> bool:
                 if gap.low:
@@ -242,7 +242,7 @@ class Archive:
         self.changes.do(partial(_add_gaps, gaps=gaps, kinds=[GapKind.CHANGES, GapKind.SAMPLES]), None)
 
     def abandon_gap(self, gap: Gap, kind: GapKind) -> None:
-        """Notes that a gap will not be filled."""
+        """Records that a gap will not be filled."""
         span_ms = gap.until_ms - gap.since_ms
         if kind is GapKind.SAMPLES:  # lost changes stay listed instead
             self._limit_retention(
@@ -254,7 +254,7 @@ class Archive:
         if gap.low >= 0 and span_ms > GAP_TOLERANCES_MS[-1]:
             self.lose(Loss("gap", gap.uid, gap.since_ms, gap.until_ms))
 
-    def _limit_retention(self, uid: int, resolutions: list[int], since_ms: int, reason: Reason) -> None:
+    def _limit_retention(self, uid: int, resolutions: list[int], since_ms: int, reason: RetentionReason) -> None:
         for resolution in resolutions:
             self.changes.do(
                 partial(Runs.limit_retention, uid=uid, resolution=resolution, since_ms=since_ms, reason=reason), None
@@ -269,23 +269,23 @@ class Archive:
             nonlocal nothing_covered
             lacks_samples = self.samples.opened is None or runs.gaps.overlaps(GapKind.SAMPLES, span)
             if lacks_samples and _needs_samples(runs, span):
-                # Split at the holes between runs, so that each part's authors can come from another member.
-                hole_bounds = (lvc for hole in runs.holes(uid, low, high) for lvc in (hole.low, hole.high))
-                bounds = sorted({low, high, *hole_bounds})
+                # Split at the ranges that no run covers, so that each part's authors can come from another member.
+                missing_bounds = (lvc for gap in runs.missing_ranges(uid, low, high) for lvc in (gap.low, gap.high))
+                bounds = sorted({low, high, *missing_bounds})
                 nothing_covered = nothing_covered._replace(holes=[*pairwise(bounds)][::-1])
                 return nothing_covered
-            holes = [(hole.low, hole.high) for hole in runs.holes(uid, low, high)]
+            missing_ranges = [(gap.low, gap.high) for gap in runs.missing_ranges(uid, low, high)]
             oldest_run = runs.run(uid, "true ORDER BY lvc")
             knows_all_gaps = runs.gaps.is_complete and (newest := runs.newest(uid)) is not None and newest.lvc >= high
             is_final = knows_all_gaps and not runs.gaps.overlaps(GapKind.CHANGES, span)
             oldest_lvc = FOREVER_MS if oldest_run is None else oldest_run.lvc
-            return Coverage(holes, is_final, oldest_lvc, is_lost=runs.gaps.overlaps(GapKind.LOST, span))
+            return Coverage(missing_ranges, is_final, oldest_lvc, is_lost=runs.gaps.overlaps(GapKind.LOST, span))
 
         coverage: Coverage = self.changes.do(coverage_by_runs, nothing_covered)
         if coverage is nothing_covered or not coverage.holes:
             return coverage
-        _, oldest_hole_high = coverage.holes[-1]
-        if oldest_hole_high > coverage.oldest_lvc:
+        _, oldest_missing_high = coverage.holes[-1]
+        if oldest_missing_high > coverage.oldest_lvc:
             return coverage
         return self.run_on_samples(uid, partial(_cover_with_samples, uid=uid, coverage=coverage), nothing_covered)
 
@@ -304,11 +304,11 @@ class Archive:
             now_ms,
             capacity_bytes,
             space_count,
-            changes_ms=self.changes_ms,
+            detail_retention_ms=self.changes_ms,
             extra_limit_bytes=extra_limit_bytes,
         )
         choice = choose()
-        is_expired_or_extra = choice is not None and choice.batch.rule.expired_ms
+        is_expired_or_extra = choice is not None and choice.batch.rule.cutoff_ms
         if not is_expired_or_extra and self._is_over_limit() and self.samples.do(Samples.evict_anchor, False):
             choice = choose()
         self._batch_file, batch = choice or (None, None)
@@ -321,10 +321,10 @@ class Archive:
         limit_bytes = self.disk_budget.nbytes
         return self.nbytes > limit_bytes and total_used_bytes(self._thinnable_files) > limit_bytes
 
-    def _reason_for(self, rule: ThinningRule) -> Reason:
-        if rule.is_extra:
+    def _reason_for(self, rule: ThinningRule) -> RetentionReason:
+        if rule.is_extra_detail:
             return "no_spare_space"
-        if rule.expired_ms:
+        if rule.cutoff_ms:
             return "clock"  # expiry shortens the reported retention only if the clock is set back afterwards
         return "disk_full" if self.disk_budget.is_reduced else "archive_full"
 
@@ -332,13 +332,13 @@ class Archive:
         """Thins the batch that `next_batch` has returned last."""
         lost_until_ms = 0 if self._batch_file is None else self._batch_file.thin(batch, lifecycles, now_ms)
         rule = batch.rule
-        if rule.expired_ms and rule.tier <= 0:
-            self._extra_bytes = max(0, self._extra_bytes - batch.nbytes)
+        if rule.cutoff_ms and rule.tier <= 0:
+            self._extra_detail_bytes = max(0, self._extra_detail_bytes - batch.nbytes)
         if lost_until_ms:
             # The images tier affects only the finest resolution, and each coarser tier affects one more.
             resolutions = [*RESOLUTIONS[: rule.tier - IMAGES_TIER + 1]]
             self._limit_retention(rule.uid, resolutions, lost_until_ms, self._reason_for(rule))
-            if rule.tier == DAY_TIER and not rule.expired_ms:
+            if rule.tier == DAY_TIER and not rule.cutoff_ms:
                 self.lose(Loss("no_room", rule.uid, 0, lost_until_ms))
         self._uncommitted_bytes += batch.nbytes
         # The retention limits of samples are stored in the changes file, which must not lag behind their deletion.
@@ -388,7 +388,7 @@ class Archive:
         )
         return [*sampled, *self.changes.do(lambda runs: run_lookup.states_around(runs, uid, lvc, lvc), NO_NEIGHBOURS)]
 
-    def origin(self, uid: int, lvc: int) -> tuple[int | None, int]:
+    def time_and_author(self, uid: int, lvc: int) -> tuple[int | None, int]:
         """Returns the time and author of the change that created a version, or (None, 0) if they are unknown."""
 
         def origin_of_sample(samples: Samples) -> tuple[int | None, int]:
@@ -397,7 +397,7 @@ class Archive:
                 return None, 0
             return before.made_ms or None, lookup.legacy_author(samples, uid, lvc)
 
-        exact_origin = self.changes.do(lambda runs: run_lookup.origin(runs, uid, lvc), None)
+        exact_origin = self.changes.do(lambda runs: run_lookup.time_and_author(runs, uid, lvc), None)
         return exact_origin or self.run_on_samples(uid, origin_of_sample, (None, 0))
 
     def authors(self, uid: int, after_lvc: int, upto_lvc: int) -> dict[int, AuthorSummary]:
@@ -424,7 +424,7 @@ class Archive:
 
     def with_origin(self, uid: int, step: ReverseDelta) -> ReverseDelta:
         """Returns a delta with the time of its last change, and with its author if there is only one."""
-        at_ms, _ = self.changes.do(lambda runs: run_lookup.origin(runs, uid, step.newer_lvc), None) or (0, 0)
+        at_ms, _ = self.changes.do(lambda runs: run_lookup.time_and_author(runs, uid, step.newer_lvc), None) or (0, 0)
         change_count = step.newer_lvc - step.lvc
         authors = self.changes.do(lambda runs: run_lookup.authors(runs, uid, step.lvc, step.newer_lvc), {})
         author = next((author for author, summary in authors.items() if summary.changes == change_count), 0)
@@ -449,7 +449,7 @@ class Archive:
             lambda runs: run_lookup.retained_since(runs, uid, lvc, *sample_retention), [None, *no_samples]
         )
 
-    def step(self, rebuild: Rebuild) -> OlderState | None:
+    def advance_rebuild(self, rebuild: Rebuild) -> OlderState | None:
         """Advances a rebuild.
 
         Returns None if no deltas lead to the state or a checksum is wrong. Raises CorruptSlot.
@@ -504,19 +504,19 @@ def _needs_samples(runs: Runs, span: Gap) -> bool:
 
 
 def _cover_with_samples(samples: Samples, uid: int, coverage: Coverage) -> Coverage:
-    """Removes the sampled part of the hole before the first run.
+    """Removes the sampled part of the missing range before the first run.
 
     Releases before 0.6.0 recorded only samples.
     """
-    if not (coverage.is_final or samples.recorded_ms):
+    if not (coverage.is_final or samples.legacy_until_ms):
         return coverage
-    *holes, (low, high) = coverage.holes
-    sampled_lvc = lookup.sampled_upto(samples, uid, high)
+    *missing_ranges, (low, high) = coverage.holes
+    sampled_lvc = lookup.newest_covered_lvc(samples, uid, high)
     if not sampled_lvc:
         return coverage
     if sampled_lvc < high:
-        holes.append((max(low, sampled_lvc), high))
-    return coverage._replace(holes=holes, oldest_lvc=0)
+        missing_ranges.append((max(low, sampled_lvc), high))
+    return coverage._replace(holes=missing_ranges, oldest_lvc=0)
 
 
 def _try_truncate_wal(database: Database) -> None:
@@ -530,14 +530,14 @@ def _add_gaps(runs: Runs, gaps: list[Gap], kinds: list[GapKind]) -> None:
     runs.gaps.add(gaps, kinds)
 
 
-def _list_all_samples(runs: Runs) -> bool:
-    """Lists the samples of all spaces as missing, because their file has been replaced.
+def _register_all_samples_as_missing(runs: Runs) -> bool:
+    """Registers the samples of all spaces as missing, because their file has been replaced.
 
     Returns True, so that the caller can distinguish success from the default value of a failed task.
     """
     uid = 0
     while uids := runs.uids(uid, 1_024):
-        gaps = [Gap(uid, 0, newest.lvc, 0, newest.made_ms) for uid, newest in runs.newest_of(uids).items()]
+        gaps = [Gap(uid, 0, newest.lvc, 0, newest.made_ms) for uid, newest in runs.newest_versions(uids).items()]
         runs.gaps.add(gaps, [GapKind.SAMPLES])
         uid = uids[-1]
     runs.commit()
@@ -556,7 +556,7 @@ def _sampled_steps(samples: Samples, base: StateRef) -> Iterator[ReverseDelta]:
         merger.add(delta.differences)
         try:
             pages = merger.pages(read)
-        except BrokenDelta:
+        except CorruptDelta:
             return
         rebuilt_pages |= pages
         author = lookup.legacy_author(samples, base.uid, delta.newer_lvc)

@@ -59,9 +59,9 @@ def next_author(patches: Patches) -> None:
 
     def collect_with_shifted_authors(self: RecordCollector, first_uid: int, last_uid: int) -> Records:
         records = collect(self, first_uid, last_uid)
-        headers = records.heads.copy()
+        headers = records.metadata.copy()
         headers[:, AUTHOR] = np.roll(headers[:, AUTHOR], -1)
-        return records._replace(heads=headers)
+        return records._replace(metadata=headers)
 
     patches.set(RecordCollector, "of", collect_with_shifted_authors)
 

@@ -77,7 +77,7 @@ async def test_extra_detail_counts_as_free_space_for_an_anchor(cluster_of):
     await members.wait(2 * DAY_S)
     members.apply(CreateSpaceOp("world"), Tx("world", [(0, b"w" * 2_000_000)]))
     await members.wait(1)
-    ((*_, is_anchored),) = member.archive.samples.opened.spaces(0, 9)
+    ((*_, is_anchored),) = member.archive.samples.opened.newest_samples(0, 9)
     assert is_anchored
 
 

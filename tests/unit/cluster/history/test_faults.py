@@ -7,7 +7,7 @@ import pytest
 
 from lastgood_server.cluster.history.complete import MissingHistory
 from lastgood_server.cluster.storage import recorder
-from lastgood_server.node.archive.file import DAMAGED_DIRECTORY, SET_ASIDE_MAX
+from lastgood_server.node.archive.file import CORRUPT_COPIES_MAX, DAMAGED_DIRECTORY
 from lastgood_server.node.archive.runs import Runs
 from lastgood_server.node.log.commands import Tx
 from tests.unit.cluster.history.members import (
@@ -27,7 +27,7 @@ async def test_locked_archive_is_retried_and_the_undo_log_waits_up_to_a_limit(cl
     await members.play(3)
     await member.stop()
     if is_too_long:
-        monkeypatch.setattr(recorder, "SHORT_DISK_LAG_BYTES", 1_000)
+        monkeypatch.setattr(recorder, "FULL_DISK_LAG_BYTES", 1_000)
         member.disk.needed_bytes = member.disk.free_bytes
     with closing(sqlite3.connect(member.folder / "changes.sqlite")) as reader:
         reader.execute("SELECT * FROM run").fetchall()
@@ -70,7 +70,7 @@ async def test_corrupt_file_is_set_aside_and_refilled(cluster_of, name):
     members = cluster_of(ROOMS | WORLD, count=2)
     member = members.all[0]
     await members.play(5, seconds=30)
-    for number in range(SET_ASIDE_MAX + 1):
+    for number in range(CORRUPT_COPIES_MAX + 1):
         await member.stop()
         (member.folder / name).write_bytes(b"%d is not a database" % number * 100)
         member.open()

@@ -3,7 +3,7 @@
 import pytest
 
 from lastgood_server.node.archive import run_copy
-from lastgood_server.node.archive.blocks import Encoded
+from lastgood_server.node.archive.blocks import EncodedBlock
 from lastgood_server.node.log.commands import Tx
 from tests.unit.cluster.history.members import DAY_S, ROOMS, WORLD, assert_has_everything
 
@@ -34,7 +34,7 @@ async def test_each_resolution_is_readable_until_the_end_of_its_retention(cluste
             assert await member.has(name, at_ms), (name, at_ms - started_ms)
 
 
-@pytest.mark.parametrize("part", Encoded._fields)
+@pytest.mark.parametrize("part", EncodedBlock._fields)
 async def test_block_that_was_corrupted_before_it_was_sent_is_fetched_again(cluster_of, monkeypatch, part):
     members = cluster_of({"room": 900}, count=2)
     source, replaced = members.all

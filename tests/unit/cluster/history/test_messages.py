@@ -6,7 +6,7 @@ import msgspec
 import zstandard
 
 from lastgood_server.cluster.history import messages
-from lastgood_server.node.archive.blocks import Encoded
+from lastgood_server.node.archive.blocks import EncodedBlock
 from lastgood_server.node.archive.gaps import Gap
 from lastgood_server.node.archive.run_copy import Parcel
 from lastgood_server.node.archive.sample_copy import SampleOffer
@@ -17,7 +17,9 @@ from lastgood_server.node.log.results import VersionRow
 
 GOLDEN = Path(__file__).parents[3] / "golden" / "history-messages.bin"
 GAPS = [Gap(7, 2, 9, 1_000, 2_000)]
-PARCEL = Parcel([(Encoded(b"h", b"i", b"r", b"m"), [(7, 2, 1_000, 5, 0, 15, 1, 99, b"facts", 4)])], [(7, 9, 1_500)])
+PARCEL = Parcel(
+    [(EncodedBlock(b"h", b"i", b"r", b"m"), [(7, 2, 1_000, 5, 0, 15, 1, 99, b"facts", 4)])], [(7, 9, 1_500)]
+)
 EXCHANGES = [
     (messages.GetCoverage(7, 2, 9), Coverage([(3, 5)], True, 1, copy_age_s=2.5)),
     (messages.GetAuthors(7, 2, 9), {4: AuthorSummary(7, 3, 9, 1_000, 2_000)}),

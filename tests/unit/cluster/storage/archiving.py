@@ -96,7 +96,7 @@ class World:
     def miss(self) -> None:
         """Loses the undo records that the archive does not have, as if the state had come as a copy. Before `open`."""
         with closing(Runs(sqlite3.connect(f"{self.folder}/changes.sqlite"))) as runs:
-            runs.record(runs.recorded._replace(position=self.rig.undo.tail))
+            runs.record(runs.progress._replace(position=self.rig.undo.tail))
 
     @property
     def wall_ms(self) -> int:

@@ -167,18 +167,18 @@ async def test_small_states_and_authors_survive_kills_and_concurrent_writes(tmp_
 
 @pytest.mark.parametrize("images", [(b"before", b""), (b"", b"before")])
 def test_deduplication_keeps_rollback_record_with_before_image(images):
-    heads, nothing = np.zeros((2, records.COLUMNS), np.int64), records.to_object_array([b"", b""])
-    heads[:, records.FLAGS] = [records.ROLLBACK | records.UNDOES_SMALL * bool(image) for image in images]
-    both = records.Records(heads, nothing, nothing, records.to_object_array(images))
+    metadata, nothing = np.zeros((2, records.COLUMNS), np.int64), records.to_object_array([b"", b""])
+    metadata[:, records.FLAGS] = [records.ROLLBACK | records.RESTORES_SMALL_PREFIX * bool(image) for image in images]
+    both = records.Records(metadata, nothing, nothing, records.to_object_array(images))
     assert records.sort_and_deduplicate(both).images.tolist() == [b"before"]
 
 
 def test_splitting_into_blocks_keeps_each_space_together():
     uids, nothing = [1, 2, 2, 3, 4, 4, 4, 5], records.to_object_array([b""] * 8)
-    heads = np.zeros((len(uids), records.COLUMNS), np.int64)
-    heads[:, records.UID], heads[:, records.WRITTEN] = uids, runs.BLOCK_BYTES // 2
-    parts = runs.split_into_blocks(records.Records(heads, nothing, nothing, nothing), {})
-    assert [part.heads[:, records.UID].tolist() for part in parts] == [[1, 2, 2], [3, 4, 4, 4], [5]]
+    metadata = np.zeros((len(uids), records.COLUMNS), np.int64)
+    metadata[:, records.UID], metadata[:, records.WRITTEN_BYTES] = uids, runs.BLOCK_BYTES // 2
+    parts = runs.split_into_blocks(records.Records(metadata, nothing, nothing, nothing), {})
+    assert [part.metadata[:, records.UID].tolist() for part in parts] == [[1, 2, 2], [3, 4, 4, 4], [5]]
 
 
 @pytest.mark.parametrize("images_bytes_max", [16 << 20, 50_000])

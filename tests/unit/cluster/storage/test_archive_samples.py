@@ -98,7 +98,7 @@ async def test_emptied_large_space_keeps_its_daily_states(tmp_path, monkeypatch)
 
 async def test_large_delta_is_stored_in_pieces_and_survives_gap(tmp_path, monkeypatch):
     monkeypatch.setattr(deltas, "PAGES_MAX", 512)
-    monkeypatch.setattr(deltas, "PIECES", 8)
+    monkeypatch.setattr(deltas, "PIECES_PER_PAGE_LIMIT", 8)
     world, rng, times = World(tmp_path), random.Random(1), []
     world.create("world")
     for _ in range(2):
@@ -120,7 +120,7 @@ async def test_large_delta_is_stored_in_pieces_and_survives_gap(tmp_path, monkey
 @pytest.mark.parametrize("written", [1, 6, 12])
 async def test_crash_while_writing_large_delta_leaves_no_pieces(tmp_path, monkeypatch, written):
     monkeypatch.setattr(deltas, "PAGES_MAX", 512)
-    monkeypatch.setattr(deltas, "PIECES", 8)
+    monkeypatch.setattr(deltas, "PIECES_PER_PAGE_LIMIT", 8)
     world, rng, times, crashed = World(tmp_path, undo_bytes=50_000), random.Random(1), [], []
 
     async def change() -> None:

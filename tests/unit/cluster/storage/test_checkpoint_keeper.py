@@ -11,7 +11,11 @@ import pytest
 import lastgood_server.node.state.freeze
 import lastgood_server.node.state.freeze_ahead
 from lastgood_server.cluster.config import NodeConfig
-from lastgood_server.cluster.storage.checkpoint_keeper import CHANGED_SPACES_MAX, CheckpointKeeper, due_bytes
+from lastgood_server.cluster.storage.checkpoint_keeper import (
+    CHANGED_SPACES_MAX,
+    CheckpointKeeper,
+    checkpoint_threshold_bytes,
+)
 from lastgood_server.node.checkpoint.scrub import ScrubReport, row_steps
 from lastgood_server.node.checkpoint.store import CheckpointDiskFull
 from lastgood_server.node.log.commands import CreateSpaceOp, Tick, Tx
@@ -75,7 +79,7 @@ def test_checkpoint_is_due_when_many_spaces_have_changed() -> None:
     ],
 )
 def test_checkpoint_threshold_grows_with_changed_spaces_up_to_journal_capacity(spaces, journal_mib, due_mib) -> None:
-    assert due_bytes(replace(CONFIG, journal_bytes_max=journal_mib << 20), spaces) == due_mib << 20
+    assert checkpoint_threshold_bytes(replace(CONFIG, journal_bytes_max=journal_mib << 20), spaces) == due_mib << 20
 
 
 def test_checkpoint_can_start_between_scrub_steps(tmp_path) -> None:

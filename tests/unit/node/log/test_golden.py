@@ -457,10 +457,12 @@ def test_archive_block_encoding_is_stable():
     (uid,) = gatherer.uids()
     entries = [BlockRun(uid, 0, 4, 2, b"0123456789"), BlockRun(uid + 7, 9, 0, 1, b"thinned")]
     changes = gatherer.of(uid, uid)
-    changes = make_draft(Run.of(changes.heads, 0), changes, b"0123456789", has_images=True, prefix_bytes=4096).records
+    changes = make_draft(
+        Run.of(changes.metadata, 0), changes, b"0123456789", has_images=True, prefix_bytes=4096
+    ).records
     encoded = blocks.encode(entries, changes, zstandard.ZstdCompressor())
     golden("archive-block.bin", b"".join(map(zstandard.decompress, encoded)))
     block = blocks.Block(encoded, zstandard.ZstdDecompressor())
-    assert [block.entry(0), block.entry(1)] == entries and block.ids(block.changes(0))[0] == b"first"
+    assert [block.stored_run(0), block.stored_run(1)] == entries and block.ids(block.change_rows(0))[0] == b"first"
     states = [(lvc, bytes(state[:size])) for lvc, size, state in block.states_newest_first(0)]
     assert states == [(4, b"0123456789"), (3, b""), (2, b"0ab34"), (1, b"0123456789"), (0, b"")]
