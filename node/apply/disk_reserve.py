@@ -35,10 +35,10 @@ PAGE_SIZE_DEFAULT: Final = 4096
 UNDO_RECORD_OVERHEAD_BYTES: Final = 512  # The overhead of an undo record with one page and one range.
 UNDO_RANGE_BYTES: Final = 96  # The overhead of each further range and its pages.
 SMALL_COMMAND_BYTES: Final = 16 << 10  # The journal always has capacity for a command of this size.
-STAGED_BYTES: Final = 256 << 20  # With this much headroom, a commit of staged parts needs no estimate.
+STAGED_HEADROOM_BYTES: Final = 256 << 20  # With this much headroom, a commit of staged parts needs no estimate.
 
 
-def slots_at_most(operations: list[LogOperation], raw_bytes: int) -> float:
+def quick_slot_bound(operations: list[LogOperation], raw_bytes: int) -> float:
     """Like `slots_needed`, but ten times faster. Returns a single, looser bound that holds for every page size.
 
     `raw_bytes` is the size of the encoded command. The bound is infinite unless all operations are plain transactions
@@ -70,10 +70,10 @@ def slots_needed(registry: Registry, operations: list[LogOperation]) -> dict[int
                     parts = registry.stages.stages[operation.stage].parts.values()
                     slots_by_size[page_size] += sum(_slots_for_writes(writes, page_size) for writes in parts)
         if isinstance(operation, ReplaceSpacesOp | PrepareSpacesOp):
-            for page_size, page_count in operation.room.items():  # The slots that the operation needs.
+            for page_size, page_count in operation.room.items():  # The slots needed, by page size.
                 slots_by_size[page_size] = slots_by_size.get(page_size, 0) + page_count
         for tx in transactions_of(operation):
-            # A put may recreate a deleted space that an update covers, which keeps its page size.
+            # A save may recreate a deleted space that an update covers, which keeps its page size.
             uid = registry.spaces.uids.get(tx.space)
             if not uid:
                 uid, _ = registry.covered.get(tx.space, (0, 0))
@@ -105,7 +105,7 @@ def slots_for_rollbacks(registry: Registry, operations: list[LogOperation]) -> d
     return slots_by_size
 
 
-def undo_bytes(operations: list[LogOperation]) -> int:
+def undo_bytes_needed(operations: list[LogOperation]) -> int:
     """Returns an upper bound of the bytes that these transactions add to the undo log, without their staged parts."""
     total_bytes = 0
     for operation in operations:
@@ -157,7 +157,7 @@ class DiskReserve:
         worst_case_bytes = len(raw) * 2 * max((heap.page_size for heap in heaps), default=PAGE_SIZE_DEFAULT) // 8
         available_bytes = min([free_bytes, *(heap.slots_left * heap.page_size for heap in heaps)])
         headroom_bytes = available_bytes - self.spare_bytes - worst_case_bytes
-        if headroom_bytes > STAGED_BYTES:
+        if headroom_bytes > STAGED_HEADROOM_BYTES:
             used_bytes = sum(heap.used_slots * heap.page_size for heap in heaps) + self.registry.restored_bytes
             if headroom_bytes > used_bytes or not may_roll_back(raw):
                 return 0
@@ -169,7 +169,7 @@ class DiskReserve:
             # Deletes, rollbacks and the like may use all free space and half of the ballast.
             growth_bytes = self._heap_growth_bytes(slots_by_size, 0) + max(0, len(raw) - SMALL_COMMAND_BYTES)
             return growth_bytes - self.registry.heaps.held_bytes() // 2 if growth_bytes else 0
-        return self._required_free_bytes(slots_by_size, len(raw) + undo_bytes(operations))
+        return self._required_free_bytes(slots_by_size, len(raw) + undo_bytes_needed(operations))
 
     def measure_capacity(self) -> DiskCapacity:
         """Measures the free disk space, and how much of it a write of one page to the largest heap would require."""
@@ -184,7 +184,7 @@ class DiskReserve:
         headroom_bytes = available_bytes - self.spare_bytes - used_bytes
         # This is the same worst case as in `bytes_needed_for`.
         growth_per_command_byte = 2 * max((heap.page_size for heap in heaps), default=PAGE_SIZE_DEFAULT) // 8
-        safe_command_bytes = max(0, headroom_bytes - 4 * STAGED_BYTES) // growth_per_command_byte
+        safe_command_bytes = max(0, headroom_bytes - 4 * STAGED_HEADROOM_BYTES) // growth_per_command_byte
         return DiskCapacity(
             free_bytes, int(needed_bytes) if needed_bytes < inf else 0, free_slot_bytes, safe_command_bytes
         )

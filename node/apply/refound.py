@@ -1,4 +1,4 @@
-"""Founds a new cluster on the state of one surviving node (`lastgood recover`).
+"""Starts a new cluster from the state of one surviving node (`lastgood recover`).
 
 The new cluster must not reuse any number of the old one, but the survivor may have missed acknowledged writes. Every
 counter therefore advances by `RECOVERY_COUNTER_JUMP`, which is more than a cluster uses in its lifetime. As a result, a
@@ -16,7 +16,7 @@ from lastgood_server.node.state.registry import (
 from lastgood_server.node.tables.lineage import RECOVERY_COUNTER_JUMP
 
 
-def refound(registry: Registry, cluster_id: str, entry: ApplyContext) -> Iterator[None]:
+def start_recovered_cluster(registry: Registry, cluster_id: str, entry: ApplyContext) -> Iterator[None]:
     """Sets the new cluster ID and advances all counters, yielding after each space.
 
     Snapshots, labels and policies are retained. Undo windows are dropped, because their LVCs must be consecutive.

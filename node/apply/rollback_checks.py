@@ -35,9 +35,11 @@ from lastgood_server.node.writes.transact import (
 FindSpace: TypeAlias = Callable[[str], SpaceState | None]  # Apply and readers each have their own lookup by name.
 
 
-def _space_to_revert(registry: Registry, operation: RollbackOp | AdoptOp, find: FindSpace) -> SpaceState | Refusal:
+def _space_to_revert(
+    registry: Registry, operation: RollbackOp | AdoptOp, find_space: FindSpace
+) -> SpaceState | Refusal:
     """Checks the conditions that `RollbackOp` and `AdoptOp` have in common, and returns the space."""
-    space = find(operation.space)
+    space = find_space(operation.space)
     if space is None:
         return unknown_space(operation.space)
     if operation.epoch is not None and operation.epoch != space.epoch:
@@ -56,14 +58,16 @@ def _space_to_revert(registry: Registry, operation: RollbackOp | AdoptOp, find: 
     return check_reason(operation.reason) or space
 
 
-def check_adopt(registry: Registry, adopt: AdoptOp, find: FindSpace) -> tuple[SpaceState, SnapshotState] | Refusal:
+def check_adopt(
+    registry: Registry, adopt: AdoptOp, find_space: FindSpace
+) -> tuple[SpaceState, SnapshotState] | Refusal:
     """Checks the conditions of an `AdoptOp`, and finds the snapshot of the other space."""
-    space = _space_to_revert(registry, adopt, find)
+    space = _space_to_revert(registry, adopt, find_space)
     if isinstance(space, Refusal):
         return space
     if adopt.label is not None and (refusal := check_label(adopt.label)) is not None:
         return refusal
-    source_space = find(adopt.from_space)
+    source_space = find_space(adopt.from_space)
     if source_space is None:
         return unknown_space(adopt.from_space)
     target = source_space.find(adopt.from_snapshot)
@@ -83,10 +87,10 @@ def check_adopt(registry: Registry, adopt: AdoptOp, find: FindSpace) -> tuple[Sp
 
 
 def check_rollback(
-    registry: Registry, rollback: RollbackOp, find: FindSpace
+    registry: Registry, rollback: RollbackOp, find_space: FindSpace
 ) -> tuple[SpaceState, SnapshotState | None] | Refusal:
     """Checks the conditions of a rollback. Returns the space and the target snapshot, which is None for an LVC."""
-    space = _space_to_revert(registry, rollback, find)
+    space = _space_to_revert(registry, rollback, find_space)
     if isinstance(space, Refusal):
         return space
     if (rollback.snapshot is None) == (rollback.to_lvc is None):

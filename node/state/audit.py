@@ -15,7 +15,7 @@ read error, there are no digests until a view supplies `initial_digests` again.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
@@ -38,7 +38,7 @@ _STATE_HASHER: Final = blake3(derive_key_context="lastgood v1 audit")
 _SPACE_HASHER: Final = blake3(derive_key_context="lastgood v1 audit space")
 _TABLE_HASHER: Final = blake3(derive_key_context="lastgood v1 audit table")
 _encode: Final = msgspec.msgpack.Encoder(order="sorted").encode
-SPACES_PER_SLICE: Final = 64  # spaces that `Freezer.audit_slices` collects before it yields to the event loop
+SPACES_PER_SLICE: Final = 64  # spaces that `Freezer.build_audit_view` collects before it yields to the event loop
 QUEUED_AUDITS_MAX: Final = 2  # queued audits; this node skips any further ones
 
 
@@ -61,18 +61,18 @@ class AuditView:
 class Auditor:
     """Computes the audit digests of one state machine in the background.
 
-    `submit` runs a task on a worker thread, and `post` runs one on the apply thread. `on_digest(index, digest)` is
-    called on the apply thread. The digest is None if this node's data cannot be read.
+    `on_digest(index, digest)` is called on the apply thread, which is the thread of the event loop. The digest is None
+    if this node's data cannot be read.
     """
 
     def __init__(
         self,
-        submit: Callable[[Task], object],
-        post: Callable[[Task], object],
+        run_on_worker: Callable[[Task], object],
+        run_on_apply_thread: Callable[[Task], object],
         on_digest: Callable[[int, bytes | None], object],
     ) -> None:
-        self._submit = submit
-        self._post = post
+        self._run_on_worker = run_on_worker
+        self._run_on_apply_thread = run_on_apply_thread
         self._on_digest = on_digest
         self._queued_views: deque[AuditView] = deque()
         self._is_working = False
@@ -92,7 +92,7 @@ class Auditor:
         self._queued_views.append(view)
         if not self._is_working:
             self._is_working = True
-            self._submit(self._hash_next_view)
+            self._run_on_worker(self._hash_next_view)
 
     def _hash_next_view(self) -> None:
         """Computes the digest of the oldest queued audit, on a worker thread."""
@@ -106,12 +106,12 @@ class Auditor:
             self._has_all_digests = False
         index = view.index
         del view
-        self._post(lambda: self._deliver_digest(index, digest))
+        self._run_on_apply_thread(lambda: self._deliver_digest(index, digest))
 
     def _deliver_digest(self, index: int, digest: bytes | None) -> None:
         self._is_working = bool(self._queued_views)
         if self._queued_views:
-            self._submit(self._hash_next_view)
+            self._run_on_worker(self._hash_next_view)
         self._on_digest(index, digest)
 
     def _hash_state(self, view: AuditView) -> bytes | None:
@@ -128,7 +128,7 @@ class Auditor:
             {uid: self._hash_space(uid, image, level) for uid, image in view.spaces.items()}, view.removed_uids
         )
         hasher = _STATE_HASHER.copy()
-        # `blob_no` is excluded, because it differs between nodes.
+        # The number of the next undo blob is excluded, because it differs between nodes.
         hasher.update(_encode((msgspec.structs.replace(view.meta, blob_no=0), view.counts)))
         self._space_digests.feed(hasher)
         return hasher.digest(DIGEST_BYTES)
@@ -179,11 +179,9 @@ def _metadata_digest(leaf: Leaf) -> bytes:
     """Returns the digest of the versions, marks and presence of a frozen leaf's pages, and caches it in the leaf."""
     digest = leaf.metadata_digest
     if digest is None:
+        # The block holds the pages' versions, then their slots, and then their marks.
         block = leaf.block
         digest = leaf.metadata_digest = leaf_metadata_digest(
             block[:SLOTS_OFFSET], block[MARKS_OFFSET:], (leaf.slots != 0).tobytes()
         )
     return digest
-
-
-Slices = Iterator[AuditView | None]  # yields None where other work may run, and finally the view

@@ -13,9 +13,9 @@ from typing import Any, Final, Generic, TypeVar
 from lastgood_server.node.state.packed import AnyImage
 
 SPACES_AHEAD: Final = 64  # spaces captured per tick, which takes about a millisecond
-ROWS_AHEAD: Final = 512  # default number of rows captured per table and tick
-ROWS_AHEAD_BY_TABLE: Final = {"session": 128, "blob": 4_096}
-TICKS_MIN: Final = 1_000  # a preparation may take this many ticks plus twice its initial estimate
+ROWS_PER_TICK: Final = 512  # default number of rows captured per table and tick
+ROWS_PER_TICK_BY_TABLE: Final = {"session": 128, "blob": 4_096}
+TICK_BUDGET_MIN: Final = 1_000  # a preparation may take this many ticks plus twice its initial estimate
 
 Name = TypeVar("Name")
 Image = TypeVar("Image")
@@ -25,19 +25,22 @@ class Images(Generic[Name, Image]):
     """Collects the images of spaces, or of the rows of one table, before a freeze."""
 
     def __init__(
-        self, image_of: Callable[[Name], Image | None], initial_names: Iterable[Name] = (), newest: Name | None = None
+        self,
+        image_of: Callable[[Name], Image | None],
+        initial_names: Iterable[Name] = (),
+        newest_stored: Name | None = None,
     ) -> None:
         """`image_of` returns the current image of an object, or None if the object has been deleted.
 
-        `initial_names` are captured even if they do not change. If names are increasing numbers, those above `newest`
-        have never been stored, so their deletion need not be recorded.
+        `initial_names` are captured even if they do not change. If names are increasing numbers, those above
+        `newest_stored` have never been stored, so their deletion need not be recorded.
         """
         self.stale: set[Name] = set()  # names whose image is missing or outdated
         self._initial_names = list(initial_names)  # building a set of a million names would not fit into one tick
         self.captured: dict[Name, Image] = {}
         self.deleted: set[Name] = set()
         self._image_of = image_of
-        self._newest: Any = newest
+        self._newest_stored: Any = newest_stored
 
     def __len__(self) -> int:
         """Returns how many images remain to be captured. Some may be counted twice."""
@@ -60,7 +63,7 @@ class Images(Generic[Name, Image]):
         image = self._image_of(name)
         if image is None:
             self.captured.pop(name, None)
-            if self._newest is None or name <= self._newest:
+            if self._newest_stored is None or name <= self._newest_stored:
                 self.deleted.add(name)
         else:
             self.deleted.discard(name)
@@ -91,15 +94,19 @@ class Preparation:
         captured.
         """
         if self._ticks_left is None:
-            self._ticks_left = TICKS_MIN + 2 * self._estimate_ticks()
+            self._ticks_left = TICK_BUDGET_MIN + 2 * self._estimate_ticks()
         self._ticks_left -= 1
         has_more = [self.spaces.capture_some(SPACES_AHEAD)]
-        has_more += [rows.capture_some(ROWS_AHEAD_BY_TABLE.get(name, ROWS_AHEAD)) for name, rows in self.tables.items()]
+        has_more += [
+            rows.capture_some(ROWS_PER_TICK_BY_TABLE.get(name, ROWS_PER_TICK)) for name, rows in self.tables.items()
+        ]
         return any(has_more) and self._ticks_left > 0
 
     def _estimate_ticks(self) -> int:
         """Estimates how many ticks are left if nothing changes again."""
-        table_ticks = (len(rows) // ROWS_AHEAD_BY_TABLE.get(name, ROWS_AHEAD) for name, rows in self.tables.items())
+        table_ticks = (
+            len(rows) // ROWS_PER_TICK_BY_TABLE.get(name, ROWS_PER_TICK) for name, rows in self.tables.items()
+        )
         return max(len(self.spaces) // SPACES_AHEAD, *table_ticks)
 
     def finish(self) -> None:

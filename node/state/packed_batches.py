@@ -52,7 +52,7 @@ class PackedRowBatch:
         """`checksum_bytes` is the length of the checksum at the end of each row. Raises Corrupt."""
         sizes = np.fromiter(map(len, encoded_rows), np.int64, len(encoded_rows))
         if (sizes < ROW.size + checksum_bytes).any():
-            raise Corrupt(path, 0, "packed spaces", "one without a head")
+            raise Corrupt(path, 0, "packed spaces", "a row that is shorter than its fixed fields")
         self.ends = np.cumsum(sizes) - checksum_bytes
         self.starts = self.ends + checksum_bytes - sizes
         self._buffer = np.frombuffer(b"".join(encoded_rows), np.uint8)
@@ -142,7 +142,7 @@ class RecoverySummary:
     def __init__(self) -> None:
         self.uids: list[int] = []
         self.names: list[str] = []  # in the order of `uids`
-        self.special_uids: list[int] = []  # spaces that have timers or were ever deleted
+        self.uids_with_timers_or_deletions: list[int] = []
         self.page_retaining_uids: list[int] = []  # uids of the spaces whose undo records retain pages
         self.snapshot_count = 0
         self.page_bytes = 0
@@ -155,7 +155,7 @@ class RecoverySummary:
         fixed_fields = rows.fixed
         self.uids += uids
         self.names += rows.names()
-        self.special_uids += fixed_fields["uid"][fixed_fields["is_special"] != 0].tolist()
+        self.uids_with_timers_or_deletions += fixed_fields["uid"][fixed_fields["has_timers_or_deletions"] != 0].tolist()
         self.page_retaining_uids += fixed_fields["uid"][fixed_fields["retains"] != 0].tolist()
         self.snapshot_count += int(rows.column("snapshots").sum())
         self.page_bytes += int((rows.slot_counts << rows.column("page_shift")).sum())

@@ -20,24 +20,24 @@ _decode: Final = msgspec.msgpack.Decoder().decode
 @lru_cache(maxsize=1_024)
 def kept_policy(
     policy: PolicyRecord,
-    removed: tuple[RemovedLabel, ...],
-    seen: int,
-    taken: tuple[tuple[int, int], ...],
-    gone: SpaceDeletion | None,
-    away: Absences,
-    before: PreviousSettings | None = None,
+    removed_labels: tuple[RemovedLabel, ...],
+    caught_up_bulk_seq: int,
+    bulk_snapshots: tuple[tuple[int, int], ...],
+    deletion: SpaceDeletion | None,
+    deleted_periods: Absences,
+    previous_settings: PreviousSettings | None = None,
     owner: int = 0,
 ) -> StoredPolicy:
     """Returns the stored form of a policy, which includes the given `SpaceState` fields unless they are empty."""
     stored_policy = _normalize_numbers(
         StoredPolicy(
             **{name: getattr(policy, name) for name in BasicPolicy.__struct_fields__},
-            removed=removed or UNSET,
-            seen=seen or UNSET,
-            taken=taken or UNSET,
-            gone=gone or UNSET,
-            away=away or UNSET,
-            before=before or UNSET,
+            removed=removed_labels or UNSET,
+            seen=caught_up_bulk_seq or UNSET,
+            taken=bulk_snapshots or UNSET,
+            gone=deletion or UNSET,
+            away=deleted_periods or UNSET,
+            before=previous_settings or UNSET,
             owner=owner or UNSET,
         )
     )

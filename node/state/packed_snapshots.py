@@ -9,8 +9,8 @@ import msgspec
 
 from lastgood_server.node.state.image import SnapshotMeta
 from lastgood_server.node.state.packed import (
+    BASIC_FORMAT,
     COLD_HEADER,
-    PLAIN,
     SLOT_BYTES,
     VERSION_BYTES_PER_SLOT_BYTE,
     ColdFields,
@@ -22,9 +22,9 @@ from lastgood_server.node.state.packed import (
     decode_cold_fields,
     decode_trailer,
     has_timers_or_deletions,
+    last_change_offset,
     live_table_of,
     slots_offset,
-    stamp_offset,
 )
 from lastgood_server.node.state.space import SnapshotState, SpaceState
 
@@ -43,7 +43,7 @@ class PackedSnapshots:
         policy_bytes = tail[1]
         self._name_stop = COLD_HEADER.size + name_bytes
         self._policy_stop = self._name_stop + policy_bytes
-        self._cold_fields = cold_fields = decode_cold_fields(tail[self._policy_stop : stamp_offset(row)])
+        self._cold_fields = cold_fields = decode_cold_fields(tail[self._policy_stop : last_change_offset(row)])
         roots = decode_trailer(tail[row.cold_bytes + SLOT_BYTES * row.snapshot_slot_count :]).roots
         # Snapshot ID -> (metadata, page table, slots, root).
         self._existing_snapshots: dict[int, tuple[SnapshotMeta, PackedTable, bytes, bytes | None]] = {}
@@ -63,10 +63,10 @@ class PackedSnapshots:
         space.before = None
         space.snapshot_seq = cold_fields.snapshot_seq
         space.snapshot_lvc = cold_fields.snapshot_lvc
-        space.removed = cold_fields.removed
-        space.taken = cold_fields.taken
-        space.gone = cold_fields.gone
-        space.away = cold_fields.away
+        space.removed = cold_fields.removed_labels
+        space.taken = cold_fields.bulk_snapshots
+        space.gone = cold_fields.deletion
+        space.away = cold_fields.deleted_periods
         space.snapshots = {}
         space.labels = {}
         space.snapshot_ids_by_ring = {}
@@ -92,7 +92,8 @@ class PackedSnapshots:
         cold_fields = self._cold_fields
         fields = (
             cold_fields.created_ms, cold_fields.forked_from, cold_fields.interval_due_ms, space.snapshot_seq,
-            space.snapshot_lvc, space.removed, space.taken, cold_fields.gone, cold_fields.away, tables, metas,
+            space.snapshot_lvc, space.removed, space.taken, cold_fields.deletion, cold_fields.deleted_periods,
+            tables, metas,
         )  # fmt: skip
         new_cold_fields = (
             ColdFieldsWithRollbacks(*fields, cold_fields.rollbacks) if cold_fields.rollbacks else ColdFields(*fields)
@@ -101,10 +102,10 @@ class PackedSnapshots:
         snapshot_slots = b"".join(slots)
         trailer = _encode(Trailer(roots if any(roots) else (), ()))
 
-        row.version = PLAIN  # the new tail has no stamp; the caller adds it
+        row.version = BASIC_FORMAT  # the new tail lacks the last change; the caller adds it
         row.cold_bytes = self._policy_stop + len(encoded_cold_fields)
-        row.is_special = has_timers_or_deletions(
-            cold_fields.interval_due_ms, metas, cold_fields.gone or cold_fields.away
+        row.has_timers_or_deletions = has_timers_or_deletions(
+            cold_fields.interval_due_ms, metas, cold_fields.deletion or cold_fields.deleted_periods
         )
         row.snapshots = len(metas)
         row.snapshot_slot_count = len(snapshot_slots) // SLOT_BYTES

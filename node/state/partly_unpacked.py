@@ -14,19 +14,19 @@ from typing import Final
 
 from lastgood_server.node.pages.page_table import COMPACT_ENTRY_COUNTS, PACKED_SLOT_LAYOUTS, SparseLeaf, Table
 from lastgood_server.node.state.packed import (
+    BASIC_FORMAT,
+    LAST_CHANGE,
+    LAST_CHANGE_FORMAT,
     LEAF,
     LEAVES_MAX,
-    PLAIN,
     ROW,
     SLOT_BYTES,
-    STAMP,
-    STAMPED,
     VERSION_AND_MARK_BYTES,
     Packed,
     Row,
+    last_change_offset,
     policy_at,
     retain_slots,
-    stamp_offset,
 )
 from lastgood_server.node.state.packed_snapshots import PackedSnapshots
 from lastgood_server.node.state.space import PackedParts, SpaceState
@@ -60,7 +60,7 @@ def unpack_partly(packed: Packed) -> SpaceState:
     space.size = row.size
     space.pages = row.pages
     space.log_seq = row.log_seq
-    space.seen = row.seen
+    space.seen = row.seen  # the last bulk operation with which the space has caught up
     space.transactions = row.transactions
     space.interval = row.interval
     space.baseline_interval = row.baseline_interval
@@ -94,8 +94,8 @@ def unpack_partly(packed: Packed) -> SpaceState:
     tail = raw[tail_offset:]
     space.policy = policy_at(tail, 0)
     space.changed = None
-    if row.version == STAMPED:
-        index, wall_ms, space.window.last_evicted_index = STAMP.unpack_from(tail, stamp_offset(row))
+    if row.version == LAST_CHANGE_FORMAT:
+        index, wall_ms, space.window.last_evicted_index = LAST_CHANGE.unpack_from(tail, last_change_offset(row))
         space.changed = index, wall_ms
     space.packed_parts = packed, row, tail
     space.owner = 0  # A space that has an owner is never packed.
@@ -154,22 +154,29 @@ def _build_row(space: SpaceState, row: Row, tail: bytes) -> Packed:
             if slot:
                 ref_of[slot] += 1
     entries = memoryview(window.entries)[window.head * _ENTRY_BYTES :]
-    version, stamp = (STAMPED, STAMP.pack(*space.changed, window.last_evicted_index)) if space.changed else (PLAIN, b"")
-    before_stamp = tail[: stamp_offset(row)]
-    after_stamp = tail[row.cold_bytes :]
+    version, last_change = (
+        (LAST_CHANGE_FORMAT, LAST_CHANGE.pack(*space.changed, window.last_evicted_index))
+        if space.changed
+        else (BASIC_FORMAT, b"")
+    )
+    cold_section = tail[: last_change_offset(row)]
+    slots_and_trailer = tail[row.cold_bytes :]
     fixed_fields = _pack_row(
-        version, row.is_special, row.retains, row.snapshots,
+        version, row.has_timers_or_deletions, row.retains, row.snapshots,
         row.live_slot_count, row.snapshot_slot_count, row.retained_slot_count,
-        len(before_stamp) + len(stamp), window.retained_bytes, window.bytes, row.page_shift, len(encoded_leaves),
-        len(entries) // _ENTRY_BYTES,
+        len(cold_section) + len(last_change), window.retained_bytes, window.bytes,
+        row.page_shift, len(encoded_leaves), len(entries) // _ENTRY_BYTES,
         window.first_lvc, space.pages, space.interval, space.baseline_interval, space.chain, space.max_pages,
         space.uid, space.epoch, space.lvc, space.size, space.log_seq, space.seen, space.last_snapshot, space.baseline,
         space.dirty_pages, space.baseline_dirty_pages, space.transactions,
     )  # fmt: skip
     packed = Packed(
-        heap, b"".join((fixed_fields, *encoded_leaves, *encoded_slots, entries, before_stamp, stamp, after_stamp))
+        heap,
+        b"".join(
+            (fixed_fields, *encoded_leaves, *encoded_slots, entries, cold_section, last_change, slots_and_trailer)
+        ),
     )
     if row.snapshot_slot_count:
-        retain_slots(heap, after_stamp[: SLOT_BYTES * row.snapshot_slot_count])
+        retain_slots(heap, slots_and_trailer[: SLOT_BYTES * row.snapshot_slot_count])
     space.packed_parts = packed, row, tail
     return packed

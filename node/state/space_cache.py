@@ -4,7 +4,7 @@ A space is in one of three forms:
 
 - Packed: it has no object, and its image in `Spaces.images` is its current state (node/state/packed.py).
 - Partly unpacked: its object has only what small writes need (node/state/partly_unpacked.py).
-- Fully unpacked: its object has all attributes. `ByName` and `ByUid` always return this form.
+- Fully unpacked: its object has all attributes. `SpacesByName` and `SpacesByUid` always return this form.
 
 The decisions of apply never depend on the form. An object is evicted only if nothing else refers to it, so a space
 never has two objects. Readers avoid unpacking by using `Registry.look_up` and the query methods of `Spaces`.
@@ -33,8 +33,8 @@ from lastgood_server.node.state.packed import (
     PackedSummary,
     Row,
     cold_offset,
+    last_change_of,
     policy_at,
-    stamp_of,
     unpack,
 )
 from lastgood_server.node.state.packed_batches import RecoverySummary
@@ -88,7 +88,7 @@ class Spaces:
         self._removed_count = 0  # number of removed spaces in `order`
         self._unpacks_since_gc = 0
         # `Freezer` installs these callbacks.
-        self.unpack_partly: Callable[[Packed], SpaceState] = _nothing_is_packed
+        self.unpack_partly: Callable[[Packed], SpaceState] = _fail_without_freezer
         self.unpack_rest: Callable[[SpaceState], object] = lambda space: None
         self.pack: Callable[[SpaceState], Packed | None] = lambda space: None  # returns None if it cannot be packed
         self.on_evicted: Callable[[int], object] = lambda uid: None
@@ -184,7 +184,7 @@ class Spaces:
         self.names = SortedNames(self.uids)
 
     def uid_of(self, name: str) -> int | None:
-        """Returns the uid of the space that `ByName` finds by that name."""
+        """Returns the uid of the space that `SpacesByName` finds by that name."""
         return name.uid if type(name) is DeletedName else self.uids.get(name)
 
     def packed(self, uid: int | None) -> Packed | None:
@@ -245,7 +245,7 @@ class Spaces:
             return wall_ms
         if (packed := self.packed(uid)) is None:
             return None
-        _, wall_ms, _ = stamp_of(packed.raw, packed.row) or (None, None, None)
+        _, wall_ms, _ = last_change_of(packed.raw, packed.row) or (None, None, None)
         return wall_ms
 
     def name_of(self, uid: int) -> str:
@@ -256,7 +256,7 @@ class Spaces:
         """Returns whether a space, which must be stored here, is deleted but restorable."""
         if (packed := self.last_packed(uid)) is None:
             return self.objects[uid].gone is not None
-        return packed.is_special and packed.summarize().gone is not None
+        return packed.has_timers_or_deletions and packed.summarize().gone is not None
 
     def is_certainly_at(self, uid: int, lvc: int, bulk_seq: int) -> bool:
         """Checks cheaply that a space is not deleted, is at `lvc`, and has caught up to bulk operation `bulk_seq`.
@@ -473,12 +473,12 @@ class Spaces:
         self.on_evicted(uid)
 
 
-def _nothing_is_packed(packed: Packed) -> SpaceState:
+def _fail_without_freezer(packed: Packed) -> SpaceState:
     invariant(False, "a `Freezer` must exist before a space is unpacked", name=packed.name)
     raise AssertionError
 
 
-class ByUid(Mapping[int, SpaceState]):
+class SpacesByUid(Mapping[int, SpaceState]):
     """Maps uids to spaces, including restorable deleted ones. Accessing a space unpacks it fully."""
 
     def __init__(self, spaces: Spaces) -> None:
@@ -531,7 +531,7 @@ class DeletedName(str):
     uid: int
 
 
-class ByName(Mapping[str, SpaceState]):
+class SpacesByName(Mapping[str, SpaceState]):
     """Maps names to spaces. Accessing a space unpacks it fully."""
 
     def __init__(self, spaces: Spaces) -> None:

@@ -35,7 +35,7 @@ class StagedParts:
         self.due_ms = 0
 
 
-class StageBook:
+class StagingArea:
     """Stores all staged transactions by name, and limits their total size."""
 
     def __init__(self, limits: StateLimits) -> None:

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from lastgood_server.node.apply.disk_reserve import STAGED_BYTES, DiskReserve
+from lastgood_server.node.apply.disk_reserve import STAGED_HEADROOM_BYTES, DiskReserve
 from lastgood_server.node.log.commands import (
     ROLLBACK_STAGING_PREFIX,
     CreateSpaceOp,
@@ -106,8 +106,8 @@ def test_older_states_for_a_rollback_may_use_the_ballast(operation: LogOperation
 
 def test_large_rollback_is_estimated_despite_ample_free_space() -> None:
     """It was let through on 256 MiB, and then ended every node that had to apply it."""
-    pages = 2 * STAGED_BYTES // 4096
-    for free, fits in [(STAGED_BYTES + 100_000, False), (2 * STAGED_BYTES + 100_000, True)]:
+    pages = 2 * STAGED_HEADROOM_BYTES // 4096
+    for free, fits in [(STAGED_HEADROOM_BYTES + 100_000, False), (2 * STAGED_HEADROOM_BYTES + 100_000, True)]:
         room = reserve(free)
         going_back(room, pages).heaps.held_bytes = lambda: 0
         assert room.can_accept(raw(RollbackOp("a", to_lvc=0))) is fits
@@ -116,8 +116,8 @@ def test_large_rollback_is_estimated_despite_ample_free_space() -> None:
 
 def test_large_rollback_is_estimated_when_equal_pages_share_a_slot() -> None:
     """As they do after an install: so few slots were in use that any room seemed to be enough."""
-    pages = 3 * STAGED_BYTES // 4096
-    room = reserve(2 * STAGED_BYTES)
+    pages = 3 * STAGED_HEADROOM_BYTES // 4096
+    room = reserve(2 * STAGED_HEADROOM_BYTES)
     registry = going_back(room, pages)
     registry.heaps.held_bytes = lambda: 0
     registry.heaps.heaps[4096].used_slots = 1

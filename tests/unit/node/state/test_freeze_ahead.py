@@ -21,9 +21,9 @@ from tests.unit.node.durable import DurableNode, Looks, everything, same
 
 @pytest.fixture(autouse=True)
 def little_at_a_time(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    for part in ("SPACES_AHEAD", "ROWS_AHEAD"):
+    for part in ("SPACES_AHEAD", "ROWS_PER_TICK"):
         monkeypatch.setattr(lastgood_server.node.state.freeze_ahead, part, 1)
-    monkeypatch.setattr(lastgood_server.node.state.freeze_ahead, "ROWS_AHEAD_BY_TABLE", {})
+    monkeypatch.setattr(lastgood_server.node.state.freeze_ahead, "ROWS_PER_TICK_BY_TABLE", {})
     yield
 
 
@@ -95,7 +95,7 @@ def test_changed_sessions_and_shortened_windows_are_captured_in_advance(tmp_path
 
 def test_preparation_ends_despite_continuous_changes(tmp_path, monkeypatch):
     """After as many turns as it may need for what there was, and some more."""
-    monkeypatch.setattr(lastgood_server.node.state.freeze_ahead, "TICKS_MIN", 3)
+    monkeypatch.setattr(lastgood_server.node.state.freeze_ahead, "TICK_BUDGET_MIN", 3)
     here = DurableNode(str(tmp_path / "n"), [])
     here.apply(*[CreateSpaceOp(f"s{number}") for number in range(20)], now_ms=1)
     turns = 0
@@ -144,7 +144,7 @@ def test_each_tick_captures_a_bounded_number_of_images(tmp_path, monkeypatch):
     monkeypatch.setattr(lastgood_server.node.state.freeze, "pack", lambda *a: made.append(1) or image(*a))
     monkeypatch.setattr(idempotency, "KeyImage", lambda *a: made.append(1) or key_image(*a))
     monkeypatch.setattr(lastgood_server.node.state.freeze_ahead, "SPACES_AHEAD", 7)
-    monkeypatch.setattr(lastgood_server.node.state.freeze_ahead, "ROWS_AHEAD", 7)
+    monkeypatch.setattr(lastgood_server.node.state.freeze_ahead, "ROWS_PER_TICK", 7)
     turns = []
     more = True
     while more:
@@ -159,7 +159,7 @@ def test_each_tick_captures_a_bounded_number_of_images(tmp_path, monkeypatch):
 
 def test_whole_freeze_captures_blob_locations_in_batches(tmp_path, monkeypatch):
     """After weeks of one small write an entry there are a million, and the leader may be who is asked for the state."""
-    monkeypatch.setattr(lastgood_server.node.state.freeze_ahead, "ROWS_AHEAD_BY_TABLE", {"blob": 7})
+    monkeypatch.setattr(lastgood_server.node.state.freeze_ahead, "ROWS_PER_TICK_BY_TABLE", {"blob": 7})
     here = DurableNode(str(tmp_path / "n"), [])
     here.apply(*map(CreateSpaceOp, "abcd"), now_ms=1)
     for number in range(60):

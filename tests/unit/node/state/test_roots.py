@@ -19,7 +19,7 @@ def rig() -> Rig:
 def later(rig: Rig) -> list[Task]:
     """What the thread has not come to yet."""
     tasks: list[Task] = []
-    rig.machine.hasher._submit = tasks.append
+    rig.machine.hasher._run_on_worker = tasks.append
     return tasks
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from lastgood_server.node.apply.disk_reserve import slots_needed, undo_bytes
+from lastgood_server.node.apply.disk_reserve import slots_needed, undo_bytes_needed
 from lastgood_server.node.apply.touched import touched_spaces
 from lastgood_server.node.log import commands as ops
 from lastgood_server.node.log.results import JointDone, Replayed
@@ -60,6 +60,6 @@ def test_update_must_cover_all_spaces_or_none(rig):
 def test_all_parts_count_for_disk_space_and_watches(rig):
     operation, registry = ops.JointTx([ops.Tx("a1", WRITES), ops.OwnedTx("b", WRITES)], TX_ID), rig.machine.registry
     singles = joint("a1", "b").parts
-    assert ops.needs_disk_space(operation) and undo_bytes([operation]) == undo_bytes(singles)
+    assert ops.needs_disk_space(operation) and undo_bytes_needed([operation]) == undo_bytes_needed(singles)
     assert slots_needed(registry, [operation]) == slots_needed(registry, singles)
     assert touched_spaces([operation], registry) == {"a1", "b"}
