@@ -127,7 +127,7 @@ bench-transfer: setup
 
 # Reports medians over RUNS runs, with PLAYERS players in the room.
 bench-hotupdate: setup
-	@$(BIN)/python -m benchmarks hotupdate --page docs/benchmarks.md $(RUNS:%=--runs %) $(PLAYERS:%=--players %) $(FOLDER:%=--folder %)
+	@$(BIN)/python -m benchmarks hotupdate --page docs/internals/measurements.md $(RUNS:%=--runs %) $(PLAYERS:%=--players %) $(FOLDER:%=--folder %)
 
 # Runs a game room with PLAYERS players, and updates its code five times.
 example: $(SERVER_STAMP)

@@ -25,7 +25,7 @@ TIER_RETENTION_MS: Final = (DAY_MS, 7 * DAY_MS, 30 * DAY_MS, 365 * DAY_MS)  # th
 DEFAULT_DETAIL_RETENTION_MS: Final = 7 * DAY_MS
 DETAIL_TIERS: Final = (IMAGES_TIER, TIERS[0])
 RESOLUTIONS: Final = range(3)  # resolutions whose retention is reported: each change, each second and each minute
-# Why retention is shorter than configured; see docs/history.md.
+# Why retention is shorter than configured; see docs/internals/operation-rules.md.
 RetentionReason = Literal[
     "archive_full", "disk_full", "write_rate", "gap", "max_age", "upgrade", "unavailable", "no_spare_space", "clock",
     "thinned",
