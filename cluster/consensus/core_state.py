@@ -19,7 +19,7 @@ class CoreState:
 
     engine: Engine  # created last, because it calls the components
     # The size of one journal read during apply. If a tick runs out of time, the next one reads the remainder again.
-    apply_bytes = 64 * 1024
+    journal_read_bytes = 64 * 1024
 
     def __init__(
         self,

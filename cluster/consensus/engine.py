@@ -41,10 +41,10 @@ class RaftRole(StrEnum):
 
 
 _ROLES: Final = (RaftRole.FOLLOWER, RaftRole.CANDIDATE, RaftRole.LEADER)  # indexed by PySyncObj's state number
-NEVER: Final = 1 << 60  # a compaction threshold that is never reached
+UNREACHABLE_THRESHOLD: Final = 1 << 60  # a compaction threshold that is never reached
 
 
-class DumpStub:
+class SerializerStub:
     """Replaces the engine's Serializer, which writes and loads snapshots ("dumps").
 
     lastgood has its own checkpoints, so a dump is only the log position of a state that is already installed.
@@ -98,7 +98,7 @@ class Engine:
     ) -> None:
         own_node = PeerNode(settings.node_id)
         module = guard.load_engine(now=io.now, random=io.random, journal=journal)
-        self.dump = DumpStub()
+        self.serializer = SerializerStub()
         self._own_node = own_node
         self._journal = journal
         self._incarnations: dict[PeerNode, str] = {}
@@ -119,11 +119,11 @@ class Engine:
                 raftMaxTimeout=settings.election_max_s,
                 connectionTimeout=max(3.5, settings.election_max_s),
                 leaderFallbackTimeout=settings.fallback_s,
-                logCompactionMinEntries=NEVER,
-                logCompactionMinTime=NEVER,
+                logCompactionMinEntries=UNREACHABLE_THRESHOLD,
+                logCompactionMinTime=UNREACHABLE_THRESHOLD,
             ),
         )
-        self.raw._SyncObj__serializer = self.dump
+        self.raw._SyncObj__serializer = self.serializer
         # The paper's nextIndex and matchIndex.
         self.next_index: dict[PeerNode, int] = self.raw._SyncObj__raftNextIndex
         self.match_index: dict[PeerNode, int] = self.raw._SyncObj__raftMatchIndex
@@ -189,7 +189,7 @@ class Engine:
 
     @property
     def takeover_requested(self) -> bool:
-        """True if the leader has sent TimeoutNow to this node."""
+        """True if the leader has sent TimeoutNow to this node, to transfer its leadership."""
         return bool(self.raw._SyncObj__transferInProgress)
 
     # ---------------------------------------------------------------- actions
@@ -252,7 +252,7 @@ class Engine:
         """Moves to `term`, without knowing its leader."""
         self.adopt_term(self._own_node, term)
 
-    def skip_terms(self, term: int) -> None:
+    def set_min_campaign_term(self, term: int) -> None:
         """Makes the next campaign use at least `term`. Call it immediately before the node becomes a candidate."""
         self.raw._SyncObj__raftCurrentTerm = max(self.raw._SyncObj__raftCurrentTerm, term - 1)
 

@@ -4,7 +4,7 @@ The leader sends only the *base* of its checkpoint: its log position and digest.
 snapshot transfer (cluster/transfer). The receiving node is in one of three states:
 
 - Idle: no snapshot is needed.
-- Fetching: `_fetching` is set, and a transfer is running. There is at most one at a time.
+- Fetching: `_requested_base` is set, and a transfer is running. There is at most one at a time.
 - Installed: the state machine has the snapshot at `_installed_base`, but the log does not continue from it yet.
 
 PySyncObj learns of a snapshot only after it is verified, durable and installed. Until then, the node is an ordinary
@@ -28,7 +28,9 @@ from lastgood_server.wal.journal import TERMS_KEPT
 if TYPE_CHECKING:
     from lastgood_server.cluster.consensus.core import ConsensusCore
 
-HAND_OVER_S: Final = 2.0  # how long a leader with an invalid state tries to transfer leadership before it steps down
+STEP_DOWN_AFTER_S: Final = (
+    2.0  # how long a leader with an invalid state tries to transfer leadership before it steps down
+)
 
 
 class Installer:
@@ -36,24 +38,24 @@ class Installer:
 
     def __init__(self, core: ConsensusCore) -> None:
         self._core = core
-        self._fetching: Base | None = None
-        self._offer_term = 0  # the term of the leader that offered `_fetching`
+        self._requested_base: Base | None = None
+        self._offer_term = 0  # the term of the leader that offered `_requested_base`
         self._installed_base: Base | None = None
         self._step_down_at: float | None = None
         self._hand_over_requested_at = LONG_AGO
 
     @property
-    def fetching(self) -> Base | None:
-        return self._fetching
+    def requested_base(self) -> Base | None:
+        return self._requested_base
 
     def fetch_snapshot_from(self, source: str, index: int) -> None:
         """Fetches a snapshot that includes entry `index`, which this node cannot apply.
 
         The local state remains valid during the transfer.
         """
-        if self._fetching is None:
-            self._fetching = _any_base_from(index)
-            self._core.io.fetch(self._fetching, source, self._on_fetched)
+        if self._requested_base is None:
+            self._requested_base = _any_base_from(index)
+            self._core.io.fetch(self._requested_base, source, self._on_fetched)
 
     # ---------------------------------------------------------------- replacing an invalid state
     def discard_and_fetch_state(self) -> None:
@@ -77,10 +79,10 @@ class Installer:
         elif self._installed_base is not None:
             if core.journal.term_at(self._installed_base.index) == self._installed_base.term:
                 self._attach_log(None)
-        elif self._fetching is None and (not core.applier.job_running or core.applier.job_awaits_repair):
+        elif self._requested_base is None and (not core.applier.job_running or core.applier.job_awaits_repair):
             log = core.journal.log
-            self._fetching = _any_base_from(max(1, log.first_index, log.base))
-            core.io.fetch(self._fetching, core.engine.leader or "", self._on_fetched)
+            self._requested_base = _any_base_from(max(1, log.first_index, log.base))
+            core.io.fetch(self._requested_base, core.engine.leader or "", self._on_fetched)
 
     def _hand_over(self) -> None:
         """Transfers leadership, because a leader with an invalid state cannot serve requests.
@@ -90,7 +92,7 @@ class Installer:
         core = self._core
         now = core.io.now()
         if self._step_down_at is None:
-            self._step_down_at = now + HAND_OVER_S
+            self._step_down_at = now + STEP_DOWN_AFTER_S
         if now >= self._step_down_at and core.membership.followers:
             self._step_down_at = None
             core.engine.adopt_term(core.membership.followers[0].node, core.engine.term + 1)
@@ -109,7 +111,7 @@ class Installer:
         core = self._core
         now = core.io.now()
         if now - peer.snapshot_offered_at < core.settings.heartbeat_s:
-            return core.flow.send_heartbeat(peer)
+            return core.replication.send_heartbeat(peer)
         base = core.machine.checkpoint_base()
         if base is None or base.index < core.journal.first_index:
             raise FailStop(
@@ -150,7 +152,7 @@ class Installer:
         if self._installed_base is not None:
             return self._attach_log(peer)
         if self._should_fetch(base, message["term"]):
-            self._fetching = base
+            self._requested_base = base
             self._offer_term = message["term"]
             core.io.fetch(base, peer.id, self._on_fetched)
         return None
@@ -173,16 +175,18 @@ class Installer:
         self._core.deliver_append(leader, offer, context, (), match_index)
 
     def _should_fetch(self, base: Base, offer_term: int) -> bool:
-        if self._fetching is None:
+        if self._requested_base is None:
             return True
         # Accept an older snapshot from a newer leader. The previous leader may have failed along with its disk, and
         # may have been the only node with the newer snapshot.
-        return not self._core.state_invalid and base.index < self._fetching.index and offer_term > self._offer_term
+        return (
+            not self._core.state_invalid and base.index < self._requested_base.index and offer_term > self._offer_term
+        )
 
     def _on_fetched(self, base: Base) -> None:
         """Handles a completed transfer. The log is attached now if possible, and otherwise on a later offer or tick."""
         core = self._core
-        self._fetching = None
+        self._requested_base = None
         if base.index <= core.engine.applied and not self._core.state_invalid:
             return
         self._installed_base = base
@@ -209,7 +213,7 @@ class Installer:
         self._installed_base = None
         if base is None or (base.index <= core.engine.applied and not self._core.state_invalid):
             return
-        core.engine.dump.base = base
+        core.engine.serializer.base = base
         message = {"type": "append_entries", "term": core.journal.term, "commit_index": base.index, "serialized": True}
         core.wire.append_context = AppendContext(0, verified_index=base.index)
         try:
@@ -222,7 +226,7 @@ class Installer:
                     core.engine.receive(leader.node, message)
         finally:
             core.wire.append_context = None
-            core.engine.dump.base = None
+            core.engine.serializer.base = None
         # The engine ignores errors while it loads a snapshot, and acknowledges it anyway (defect S3 in raft.md).
         if core.engine.applied != base.index or core.journal.last_index < base.index:
             raise FailStop("a snapshot did not load", index=base.index, applied=core.engine.applied)

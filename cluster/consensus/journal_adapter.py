@@ -33,7 +33,7 @@ class JournalAdapter(Journal):  # type: ignore[misc]  # the library has no types
         self.term = log.term
         self._vote = log.vote
         self.durable_index = log.last_index  # opening a journal syncs its content
-        self._snapshot_base: Base | None = None  # set only inside an `InstallWindow`
+        self._snapshot_base: Base | None = None  # set only inside an `LogReplacement`
         self._adds_to_ignore = 0
         self.observer: Any = None  # the `Membership`, which is notified of appends, truncations and resets
 
@@ -120,9 +120,9 @@ class JournalAdapter(Journal):  # type: ignore[misc]  # the library has no types
         if self.observer is not None:
             self.observer.on_reset(base.index)
 
-    def install(self, base: Base) -> InstallWindow:
+    def install(self, base: Base) -> LogReplacement:
         """Returns a context in which the engine may clear the log, which then begins at `base`."""
-        return InstallWindow(self, base)
+        return LogReplacement(self, base)
 
     def setCurrentTerm(self, term: int, vote: str | None) -> None:
         invariant(term >= self.term, "the term must not decrease", term=term, known=self.term)
@@ -159,7 +159,7 @@ class JournalAdapter(Journal):  # type: ignore[misc]  # the library has no types
         self.durable_index = index
 
 
-class InstallWindow:
+class LogReplacement:
     """Context in which the engine may replace the log."""
 
     def __init__(self, adapter: JournalAdapter, base: Base) -> None:

@@ -15,7 +15,7 @@ from lastgood_server.cluster.consensus.journal_adapter import JournalAdapter
 
 
 @dataclass(frozen=True, slots=True)
-class Deliver:
+class AcceptAppend:
     """The decision to pass `entries`, which follow `prev_index`, to the engine.
 
     The log then matches the leader's up to `verified_index`. No later entry may be acknowledged or committed.
@@ -27,20 +27,20 @@ class Deliver:
 
 
 @dataclass(frozen=True, slots=True)
-class Reject:
+class RejectAppend:
     """The decision to reject the request, because the logs differ at the entry before it."""
 
     hint: int  # the nextIndex with which the leader should retry
 
 
 @dataclass(frozen=True, slots=True)
-class Contradicted:
+class CommitConflict:
     """The decision to stop following, because the leader lacks the entry that this node has committed at `index`."""
 
     index: int
 
 
-Decision: TypeAlias = Deliver | Reject | Contradicted
+Decision: TypeAlias = AcceptAppend | RejectAppend | CommitConflict
 
 
 def decide(log: JournalAdapter, prev_index: int, prev_term: int, entries: Sequence[Any]) -> Decision:
@@ -59,28 +59,28 @@ def decide(log: JournalAdapter, prev_index: int, prev_term: int, entries: Sequen
         if entries:
             _, index, term = entries[min(compacted_count, len(entries)) - 1]
         if contradicts(log, index, term):
-            return Contradicted(index)
+            return CommitConflict(index)
         if last_sent_index <= first_index:
-            return Deliver(last_index, (), last_sent_index)
+            return AcceptAppend(last_index, (), last_sent_index)
         entries = entries[compacted_count:]
         prev_index = first_index
         prev_term = log.term_at(first_index) or 0
 
     if prev_index > last_index:
-        return Reject(last_index + 1)
+        return RejectAppend(last_index + 1)
     if contradicts(log, prev_index, prev_term):
-        return Contradicted(prev_index)
+        return CommitConflict(prev_index)
     if log.term_at(prev_index) != prev_term:
-        return Reject(_start_of_term(log, prev_index))
+        return RejectAppend(_start_of_term(log, prev_index))
 
     for position, (_, index, term) in enumerate(entries):
         if index <= last_index and log.term_at(index) == term:
             continue
         if index <= log.commit:
-            return Contradicted(index)
+            return CommitConflict(index)
         new_entries = entries[position:] if position else entries
-        return Deliver(index - 1, new_entries, last_sent_index)
-    return Deliver(last_index, (), last_sent_index)  # the log has all of them, so nothing may be truncated
+        return AcceptAppend(index - 1, new_entries, last_sent_index)
+    return AcceptAppend(last_index, (), last_sent_index)  # the log has all of them, so nothing may be truncated
 
 
 def contradicts(log: JournalAdapter, index: int, term: int) -> bool:

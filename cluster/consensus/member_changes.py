@@ -63,7 +63,7 @@ class MembershipChanger:
             )
             if has_same_addresses:
                 # Until the entry that added the member is committed, it can be lost with its leader.
-                return done(EntryCommitted(0, None) if self._is_settled() else PREVIOUS_CHANGE_PENDING)
+                return done(EntryCommitted(0, None) if self._is_ready_for_change() else PREVIOUS_CHANGE_PENDING)
             return done(
                 Declined("conflict", f"{member.id} is a member, with other addresses: update it, or remove it first")
             )
@@ -81,7 +81,7 @@ class MembershipChanger:
         This is allowed while a learner joins, because the learner may need the new addresses to catch up.
         """
         refusal = self._leader_refusal()
-        if refusal is not None or not self._is_settled():
+        if refusal is not None or not self._is_ready_for_change():
             return done(refusal or PREVIOUS_CHANGE_PENDING)
         configuration = self._with_addresses(self._configuration)
         member = configuration.find(addresses.id)
@@ -104,7 +104,7 @@ class MembershipChanger:
             return done(refusal)
         configuration = self._configuration
         member = configuration.find(member_id)
-        if member is None and not self._is_settled():
+        if member is None and not self._is_ready_for_change():
             return done(PREVIOUS_CHANGE_PENDING)
         if member is None:
             return done(
@@ -127,7 +127,7 @@ class MembershipChanger:
         core = self._core
         configuration = self._membership.configuration
         learner = None if configuration is None else configuration.joining
-        if learner is None or configuration is None or not self._is_settled():
+        if learner is None or configuration is None or not self._is_ready_for_change():
             return
         peer = core.peers.get(learner.id)
         if peer is None or peer.connection_id is None or peer.incarnation is None:
@@ -161,7 +161,7 @@ class MembershipChanger:
         configuration = self._membership.configuration
         return configuration if configuration is not None else Configuration(0, ())
 
-    def _is_settled(self) -> bool:
+    def _is_ready_for_change(self) -> bool:
         """True if no change is in progress, and an entry of the current term is committed."""
         core = self._core
         is_committed = (
@@ -190,7 +190,7 @@ class MembershipChanger:
             return Declined(
                 "conflict", f"another change is in progress: {learner.id} is joining; wait for it or remove it"
             )
-        if not self._is_settled():
+        if not self._is_ready_for_change():
             return Declined("conflict", "another change is in progress: it is not committed yet")
         return None
 
@@ -263,11 +263,11 @@ def _has_bootstrapped_another_cluster(peer: Progress, configuration: Configurati
 
     Its log would seem to match this cluster's, but have different commands at the same indexes and terms.
     """
-    reported = peer.reported_members
-    if reported is None:
+    peer_configuration = peer.reported_members
+    if peer_configuration is None:
         return False
-    peer_record = reported.find(peer.id)
+    peer_record = peer_configuration.find(peer.id)
     if peer_record is None or peer_record.incarnation != peer.incarnation:
         return False
-    shared_members = reported.incarnations.items() & configuration.incarnations.items()
+    shared_members = peer_configuration.incarnations.items() & configuration.incarnations.items()
     return all(member_id == peer.id for member_id, _ in shared_members)

@@ -56,15 +56,14 @@ class Membership:
         # (log index, configuration) of the last applied configuration and of all later ones.
         self._configurations: list[tuple[int, Configuration]] = []
         # A configuration that a peer has reported and that is newer than any in the local log.
-        self.reported: Configuration | None = None
+        self.newer_peer_configuration: Configuration | None = None
         self._own_record: MemberRecord | None = None  # this node's record in the newest known configuration
         self.rewound: str | None = None  # the message of `RewindDetector` if it has found an outdated disk
         # Why this node neither votes nor acknowledges although its ID is a member's, and how to fix that.
         self.lost_disk_reason: str | None = None
-        self.opening_index: int | None = (
-            None  # the index of the command that opened the cluster; 0 if a checkpoint has it
-        )
-        self._applied_open = False  # whether this node has applied that command
+        # The index of the command that opened the cluster, or 0 if a checkpoint includes it.
+        self.opening_index: int | None = None
+        self._has_applied_opening = False  # whether this node has applied that command
         self._pending_bootstrap_step = ""  # "init" or "open" while that proposal has no outcome
         self.voters: frozenset[str] = frozenset()
         self._incarnations: dict[str, str] = {}  # incarnation of each member that has one recorded
@@ -83,12 +82,14 @@ class Membership:
         if configuration is not None:
             self._configurations = [(core.machine.applied_index, configuration)]
             self.opening_index = 0
-            self._applied_open = True
+            self._has_applied_opening = True
         elif base is not None:
             raise FailStop("the checkpoint has no membership configuration")
         next_index = max(journal.first_index, base.index + 1 if base is not None else 0)
         while next_index <= journal.last_index:
-            for command, entry_index, _ in journal.log.entries(next_index, journal.last_index + 1, core.apply_bytes):
+            for command, entry_index, _ in journal.log.entries(
+                next_index, journal.last_index + 1, core.journal_read_bytes
+            ):
                 self._inspect_entry(entry_index, command)
                 next_index = entry_index + 1
         self._activate_configuration()
@@ -146,7 +147,7 @@ class Membership:
         oldest_number = configurations[0].number if configurations else -1
         configurations += [
             peer_configuration
-            for peer_configuration in (self.reported, peer.reported_members)
+            for peer_configuration in (self.newer_peer_configuration, peer.reported_members)
             if peer_configuration is not None and peer_configuration.number > oldest_number
         ]
         if any(configuration.has_incarnation(peer.id, peer.incarnation) for configuration in configurations):
@@ -161,11 +162,12 @@ class Membership:
         this node: that cluster cannot be open yet, because this node lacks its first command.
         """
         settings = self._core.settings
-        reported = self.reported
+        peer_configuration = self.newer_peer_configuration
         if self._configurations or settings.join or self._core.state_invalid:
             return False
-        return reported is None or (
-            reported.number == 0 and reported.has_incarnation(settings.node_id, settings.incarnation)
+        return peer_configuration is None or (
+            peer_configuration.number == 0
+            and peer_configuration.has_incarnation(settings.node_id, settings.incarnation)
         )
 
     @property
@@ -246,12 +248,12 @@ class Membership:
         invariant(configuration is not None, "an installed state must list the members", index=index)
         self._configurations = [(index, configuration)]  # type: ignore[list-item]  # checked above
         self.opening_index = 0
-        self._applied_open = True
+        self._has_applied_opening = True
         self._activate_configuration()
 
     def on_applied(self, index: int) -> None:
-        if not self._applied_open and self.opening_index is not None and index >= self.opening_index:
-            self._applied_open = True
+        if not self._has_applied_opening and self.opening_index is not None and index >= self.opening_index:
+            self._has_applied_opening = True
         dropped_any = False
         while len(self._configurations) > 1:
             superseding_index, _ = self._configurations[1]
@@ -277,8 +279,12 @@ class Membership:
                 member_id: incarnation for member_id, incarnation in configuration.incarnations.items() if incarnation
             }
             peer_ids = [member_id for member_id in self._incarnations if member_id != own_id]
-        if self.reported is not None and configuration is not None and configuration.number >= self.reported.number:
-            self.reported = None
+        if (
+            self.newer_peer_configuration is not None
+            and configuration is not None
+            and configuration.number >= self.newer_peer_configuration.number
+        ):
+            self.newer_peer_configuration = None
         self._refresh_own_status()
         self.followers = [core.peer(member_id) for member_id in peer_ids]
         self._require_fresh_hello(configuration)
@@ -322,8 +328,8 @@ class Membership:
             contacts.update({member.id: member for member in configuration.members})
         if not self._configurations:
             contacts.update(dict.fromkeys(core.settings.peers))
-        if self.reported is not None:
-            contacts.update({member.id: member for member in self.reported.members})
+        if self.newer_peer_configuration is not None:
+            contacts.update({member.id: member for member in self.newer_peer_configuration.members})
         contacts.pop(core.settings.node_id, None)
         return contacts
 
@@ -355,17 +361,17 @@ class Membership:
         if peer_configuration is None:
             return
         if self._supersedes_known_configuration(peer_configuration):
-            self.reported = peer_configuration
+            self.newer_peer_configuration = peer_configuration
             self.step_down_if_ineligible()
             self._notify_host()
             self._require_one_cluster(peer_configuration)
 
     def _supersedes_known_configuration(self, peer_configuration: Configuration) -> bool:
-        newest = self.reported or self.configuration
+        newest = self.newer_peer_configuration or self.configuration
         if newest is None or peer_configuration.number > newest.number:
             return True
         # Of two reports with the same number, prefer the one that includes this node.
-        was_reported_absent = newest is self.reported and self._own_record is None
+        was_reported_absent = newest is self.newer_peer_configuration and self._own_record is None
         includes_this_node = peer_configuration.find(self._core.settings.node_id) is not None
         return peer_configuration.number == newest.number and was_reported_absent and includes_this_node
 
@@ -406,16 +412,16 @@ class Membership:
     def on_leader_contact(self) -> None:
         """Forgets a reported configuration without this node, because a leader sends only to members."""
         if (
-            self.reported is not None
+            self.newer_peer_configuration is not None
             and self.non_member_reason is not None
-            and self.reported.find(self._core.settings.node_id) is None
+            and self.newer_peer_configuration.find(self._core.settings.node_id) is None
         ):
-            self.reported = None
+            self.newer_peer_configuration = None
             self._refresh_own_status()
             self._notify_host()
 
     def _refresh_own_status(self) -> None:
-        newest = self.reported or self.configuration
+        newest = self.newer_peer_configuration or self.configuration
         self._own_record = None if newest is None else newest.find(self._core.settings.node_id)
         self.lost_disk_reason = self._explain_lost_disk()
 
@@ -441,7 +447,7 @@ class Membership:
         It is None for a member, and for a node that knows no configuration and is not waiting to join.
         """
         settings = self._core.settings
-        knows_no_configuration = self.reported is None and self.configuration is None
+        knows_no_configuration = self.newer_peer_configuration is None and self.configuration is None
         waits_to_join = settings.join and not self._core.state_invalid
         if self._own_record is not None or (knows_no_configuration and not waits_to_join):
             return None
@@ -458,25 +464,30 @@ class Membership:
     def accepting_writes(self) -> bool:
         """True if the cluster is open, and this node is its leader and has an intact disk and state."""
         core = self._core
-        return self._applied_open and core.engine.is_leader and self.lost_disk_reason is None and not core.state_invalid
+        return (
+            self._has_applied_opening
+            and core.engine.is_leader
+            and self.lost_disk_reason is None
+            and not core.state_invalid
+        )
 
     @property
     def is_open(self) -> bool:
         """True once this node has applied the command that opens the cluster."""
-        return self._applied_open
+        return self._has_applied_opening
 
     def advance(self) -> None:
         """Proposes the next command that bootstraps a new cluster. It is called on every tick of the leader."""
         core = self._core
-        if self._applied_open or self._pending_bootstrap_step or not core.has_committed_in_its_term():
+        if self._has_applied_opening or self._pending_bootstrap_step or not core.has_committed_in_its_term():
             return
         if self.configuration is None:
             peer_incarnations = {peer.id: peer.incarnation for peer in self.followers if peer.incarnation is not None}
             if len(peer_incarnations) == len(self.followers) and self.is_bootstrapping:
                 incarnations = {core.settings.node_id: core.settings.incarnation} | peer_incarnations
-                self._propose("init", core.io.init_command(dict(sorted(incarnations.items()))))
+                self._propose("init", core.io.build_init_command(dict(sorted(incarnations.items()))))
         elif self.opening_index is None and self._is_durable_on_all(self.configuration_index):
-            self._propose("open", core.io.open_command())
+            self._propose("open", core.io.build_opening_command())
 
     def _is_durable_on_all(self, index: int) -> bool:
         core = self._core

@@ -10,7 +10,7 @@ election without entries that it had acknowledged. A member that still has them 
 were committed. It keeps them and does not follow that leader.
 
 The message that reports a promise is called a *witness*. A promise binds only the *incarnation* (data directory) that
-made it.
+made it. Setting `Membership.rewound` to an explanation is what stops this node from voting and acknowledging.
 """
 
 from __future__ import annotations

@@ -112,7 +112,7 @@ class Wire(Transport):  # type: ignore[misc]  # the library has no types
         """Sends a leader's request after the messages that are already in the outbox."""
         self.require_leader()
         if peer.connection_id is not None:
-            self._queue(peer, self.sole_voter_lsn(), message)
+            self._queue(peer, self.lsn_required_for_appends(), message)
 
     def require_leader(self) -> None:
         """Halts this node unless it is the leader.
@@ -122,7 +122,7 @@ class Wire(Transport):  # type: ignore[misc]  # the library has no types
         if not self._core.engine.is_leader:
             raise InvariantViolation("only a leader may send appends", term=self._core.engine.term)
 
-    def sole_voter_lsn(self) -> int:
+    def lsn_required_for_appends(self) -> int:
         """Returns the LSN that must be durable before other nodes learn of this leader's term and commit index.
 
         Normally this is 0, because a quorum has synced both. A sole voter, however, is elected and commits before it

@@ -77,10 +77,10 @@ class Host(CoreIO):
     def fetch(self, base: Base, source: str, done: Callable[[Base], None]) -> None:
         self.fetches.append((base, source, done))
 
-    def init_command(self, incarnations: Mapping[str, str]) -> bytes:
+    def build_init_command(self, incarnations: Mapping[str, str]) -> bytes:
         return encode_command([InitCluster("test", dict(incarnations))], stamp_ms=0, wall_ms=0)
 
-    def open_command(self) -> bytes:
+    def build_opening_command(self) -> bytes:
         return encode_command([Tick()], stamp_ms=0, wall_ms=0)
 
     def sync(self) -> None:

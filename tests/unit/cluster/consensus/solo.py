@@ -139,8 +139,8 @@ def puts(start: int, stop: int, term: int = 1) -> list[tuple[bytes, int, int]]:
 def follower_of_b(peers: str = "bc", **settings: Any) -> Solo:
     """Returns node `a` as a follower in term 1. Its log ends at index 3, and is synced, committed and applied."""
     solo = Solo(peers=tuple(peers), **settings)
-    founding = solo.init_command({name: f"{name}-1" for name in "a" + peers})
-    solo.append("b", 1, (1, 0), [(founding, 2, 1), (solo.open_command(), 3, 1)], commit=3)
+    founding = solo.build_init_command({name: f"{name}-1" for name in "a" + peers})
+    solo.append("b", 1, (1, 0), [(founding, 2, 1), (solo.build_opening_command(), 3, 1)], commit=3)
     solo.sync()
     solo.tick()
     solo.sent.clear()

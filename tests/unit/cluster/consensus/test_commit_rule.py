@@ -150,7 +150,7 @@ def test_sole_voter_commits_exactly_the_entries_that_it_has_synced():
     assert leader.core.commit_index == leader.core.engine.applied == synced_index
     # If a second voter joins now, it must not learn of a commit that is on no disk yet.
     leader.core.engine.set_members({leader.core.peer("b").node: "b-1"}, {})
-    assert leader.core.wire.sole_voter_lsn() > leader.log.durable_lsn
+    assert leader.core.wire.lsn_required_for_appends() > leader.log.durable_lsn
 
 
 def test_commit_index_does_not_decrease_when_the_quorum_grows():

@@ -98,11 +98,11 @@ def test_read_waiting_for_an_unapplied_entry_times_out() -> None:
     reads = follower.core.reads
     for _ in range(5):
         reads._when_applied(leader.log.last_index + 1, answers.append)
-        cluster.run(read_index.UNAPPLIED_S_MAX / 10)
+        cluster.run(read_index.APPLY_WAIT_TIMEOUT_S / 10)
     assert answers == []
-    cluster.run(read_index.UNAPPLIED_S_MAX / 2 + 1)
+    cluster.run(read_index.APPLY_WAIT_TIMEOUT_S / 2 + 1)
     assert 0 < len(answers) < 5 and set(answers) == {None}
-    cluster.run(read_index.UNAPPLIED_S_MAX / 2 + 1)
+    cluster.run(read_index.APPLY_WAIT_TIMEOUT_S / 2 + 1)
     assert answers == [None] * 5
 
 
@@ -143,7 +143,9 @@ def test_snapshot_discarded_before_the_log_was_attached_is_fetched_again() -> No
     """It was in the machine and not in the log yet, as nobody led."""
     solo = Solo()
     members = {"a": "a-1", "b": "b-1", "c": "c-1"}
-    solo.append("b", 1, (1, 0), [(solo.init_command(members), 2, 1), (solo.open_command(), 3, 1)], commit=3)
+    solo.append(
+        "b", 1, (1, 0), [(solo.build_init_command(members), 2, 1), (solo.build_opening_command(), 3, 1)], commit=3
+    )
     solo.sync()
     solo.tick()
     base = Base(50, 1, 49, 1, b"d")

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from lastgood_server.cluster.consensus.log_matching import Contradicted, Deliver, Reject, decide
+from lastgood_server.cluster.consensus.log_matching import AcceptAppend, CommitConflict, RejectAppend, decide
 
 
 class Log:
@@ -61,7 +61,7 @@ def test_resulting_log_matches_the_papers_algorithm(
     entries = [(b"", index, leader[index - 1]) for index in range(prev + 1, prev + 1 + count)]
     found = decide(Log(follower[first - 1 :], first, commit), prev, leader[prev - 1], entries)
     wanted = paper(follower, prev, leader[prev - 1], entries)
-    if isinstance(found, Reject):
+    if isinstance(found, RejectAppend):
         assert wanted is None and commit <= found.hint <= max(prev, len(follower) + 1)
         return
     assert wanted is not None
@@ -73,14 +73,14 @@ def test_resulting_log_matches_the_papers_algorithm(
 def test_rejection_hints_converge_on_the_last_matching_entry() -> None:
     follower, leader = [1, 1, 1, 2, 2, 2, 2, 3, 3], [1, 1, 1, 4, 4, 4, 4, 4, 4, 4]
     log, prev, probes = Log(follower, 1, 2), len(leader), 0
-    while isinstance(found := decide(log, prev, leader[prev - 1], []), Reject):
+    while isinstance(found := decide(log, prev, leader[prev - 1], []), RejectAppend):
         prev, probes = found.hint - 1, probes + 1
-    assert isinstance(found, Deliver) and prev == 3 and probes <= 3
+    assert isinstance(found, AcceptAppend) and prev == 3 and probes <= 3
 
 
 @pytest.mark.parametrize(("prev", "prev_term", "entries"), [(3, 9, []), (2, 1, [(b"", 3, 9)])])
 def test_leader_that_contradicts_a_committed_entry_is_not_followed(prev: int, prev_term: int, entries: Any) -> None:
-    assert decide(Log([1, 1, 1, 1], 1, 3), prev, prev_term, entries) == Contradicted(3)
+    assert decide(Log([1, 1, 1, 1], 1, 3), prev, prev_term, entries) == CommitConflict(3)
 
 
 @pytest.mark.parametrize(
@@ -89,6 +89,6 @@ def test_leader_that_contradicts_a_committed_entry_is_not_followed(prev: int, pr
 def test_newer_term_in_the_compacted_range_is_a_contradiction(prev: int, prev_term: int, entries: Any) -> None:
     """What was compacted away can't be compared, but terms don't go back: such a leader has another log."""
     log = Log([2, 2, 2], 3, 5)
-    assert isinstance(decide(log, prev, prev_term, entries), Contradicted)
+    assert isinstance(decide(log, prev, prev_term, entries), CommitConflict)
     older = [(command, index, min(term, 2)) for command, index, term in entries]
-    assert isinstance(decide(log, prev, min(prev_term, 2), older), Deliver)
+    assert isinstance(decide(log, prev, min(prev_term, 2), older), AcceptAppend)

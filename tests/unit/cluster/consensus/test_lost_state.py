@@ -19,9 +19,9 @@ MEMBERS = {"a": "a-1", "b": "b-1", "c": "c-1"}
 def follower(count: int = 20, commit: int = 20, **options) -> Solo:
     """`a` follows `b` in term 2 and has entries 2 … `count`."""
     solo = Solo(**options)
-    first = solo.init_command(MEMBERS)
-    entries = [(first, 2, 2), (solo.open_command(), 3, 2)]
-    entries += [(solo.open_command(), index, 2) for index in range(4, count + 1)]
+    first = solo.build_init_command(MEMBERS)
+    entries = [(first, 2, 2), (solo.build_opening_command(), 3, 2)]
+    entries += [(solo.build_opening_command(), index, 2) for index in range(4, count + 1)]
     solo.append("b", 2, (1, 0), entries, commit)
     solo.sync()
     solo.tick()
@@ -50,7 +50,7 @@ def test_node_with_invalid_state_votes_and_acknowledges_but_does_not_apply_or_ca
     restart_with_invalid_state(solo)
     solo.tick()
     assert len(solo.fetches) == 1
-    solo.append("b", 2, (20, 2), [(solo.open_command(), 21, 2)], 21)
+    solo.append("b", 2, (20, 2), [(solo.build_opening_command(), 21, 2)], 21)
     solo.sync()
     ack = solo.take("next_node_idx", "b")[-1]
     assert (ack["success"], ack["next_node_idx"]) == (True, 22)
@@ -66,7 +66,7 @@ def test_node_with_invalid_state_votes_and_acknowledges_but_does_not_apply_or_ca
 def test_journal_is_replayed_on_the_fetched_snapshot():
     solo = follower()
     restart_with_invalid_state(solo)
-    solo.append("b", 2, (20, 2), [(solo.open_command(), 21, 2)], 21)
+    solo.append("b", 2, (20, 2), [(solo.build_opening_command(), 21, 2)], 21)
     solo.sync()
     solo.tick()
     base, _, done = solo.fetches[0]
@@ -90,7 +90,7 @@ def test_snapshot_ahead_of_the_journal_waits_for_the_missing_entries():
     done(fetched)
     solo.tick()
     assert solo.core.state_invalid  # the log does not reach it yet
-    solo.append("b", 2, (20, 2), [(solo.open_command(), index, 2) for index in range(21, 27)], 26)
+    solo.append("b", 2, (20, 2), [(solo.build_opening_command(), index, 2) for index in range(21, 27)], 26)
     solo.sync()
     solo.tick()
     solo.tick()
@@ -136,7 +136,7 @@ def test_rewound_node_neither_votes_nor_acknowledges():
     solo.receive("b", type="witness", term=2, index=20)
     assert "older one" in (solo.core.membership.lost_disk_reason or "")
     solo.receive("c", type="request_vote", term=3, last_log_index=30, last_log_term=2, inc="c-1")
-    solo.append("b", 2, (10, 2), [(solo.open_command(), 11, 2)], 10)
+    solo.append("b", 2, (10, 2), [(solo.build_opening_command(), 11, 2)], 10)
     solo.sync()
     assert not solo.take("response_vote") and not solo.take("next_node_idx")
 
@@ -165,7 +165,7 @@ def test_promises_since_startup_are_not_mistaken_for_a_rewind():
     solo = set_back()
     for told in ((1, 500), (2, 0), (2, 10)):
         solo.receive("b", type="witness", term=told[0], index=told[1])
-    solo.append("b", 2, (10, 2), [(solo.open_command(), index, 2) for index in range(11, 31)], 10)
+    solo.append("b", 2, (10, 2), [(solo.build_opening_command(), index, 2) for index in range(11, 31)], 10)
     solo.sync()
     solo.append("c", 6, (30, 2), [(b"\x01", 31, 6)], 10)
     solo.sync()

@@ -24,7 +24,7 @@ def command(configuration: Configuration) -> bytes:
 def leading(**settings: Any) -> Solo:
     """`a` leads an open cluster of a, b, c in term 1; all of its log is committed."""
     solo = Solo(**settings)
-    solo.append("b", 1, (1, 0), [(solo.init_command(ABC), 2, 1), (solo.open_command(), 3, 1)], commit=3)
+    solo.append("b", 1, (1, 0), [(solo.build_init_command(ABC), 2, 1), (solo.build_opening_command(), 3, 1)], commit=3)
     solo.sync()
     solo.lead("b", "c")
     solo.sync()
@@ -36,7 +36,7 @@ def leading(**settings: Any) -> Solo:
 
 def test_configuration_takes_effect_when_appended_and_is_undone_when_truncated() -> None:
     solo = Solo()
-    solo.append("b", 1, (1, 0), [(solo.init_command(ABC), 2, 1), (solo.open_command(), 3, 1)], commit=3)
+    solo.append("b", 1, (1, 0), [(solo.build_init_command(ABC), 2, 1), (solo.build_opening_command(), 3, 1)], commit=3)
     members = solo.core.membership
     first = members.configuration
     assert first is not None and members.voters == {"a", "b", "c"}
@@ -49,7 +49,7 @@ def test_configuration_takes_effect_when_appended_and_is_undone_when_truncated()
 
 def test_configuration_is_restored_from_the_journal() -> None:
     solo = Solo()
-    solo.append("b", 1, (1, 0), [(solo.init_command(ABC), 2, 1), (solo.open_command(), 3, 1)], commit=3)
+    solo.append("b", 1, (1, 0), [(solo.build_init_command(ABC), 2, 1), (solo.build_opening_command(), 3, 1)], commit=3)
     four = Configuration.initial(ABC).with_member(MemberRecord("d", "d-1", "h:1", "h:2", "http://h:3", True, 1))
     solo.append("b", 1, (3, 1), [(command(four), 4, 1)], commit=3)
     solo.restart()
@@ -119,7 +119,7 @@ def test_concurrent_membership_change_is_refused() -> None:
 @pytest.mark.parametrize("without", [None, guards.change_gate], indirect=True)
 def test_no_change_before_an_entry_of_the_term_is_committed(without: Removal | None) -> None:
     solo = Solo()
-    solo.append("b", 1, (1, 0), [(solo.init_command(ABC), 2, 1), (solo.open_command(), 3, 1)], commit=3)
+    solo.append("b", 1, (1, 0), [(solo.build_init_command(ABC), 2, 1), (solo.build_opening_command(), 3, 1)], commit=3)
     solo.sync()
     outcomes: list[Any] = []
     solo.core.changes.remove("c", outcomes.append)

@@ -22,7 +22,7 @@ def test_s7_oversized_command_is_refused() -> None:
         solo.core.propose(bytes(COMMAND_BYTES_MAX + 1), lambda _: None)
     solo.core.propose(bytes(COMMAND_BYTES_MAX), lambda _: None)
     with pytest.raises(FailStop, match="chunks"):
-        solo.core.flow.append_to(solo.core.peers["b"], {"type": "append_entries", "transmission": "start"})
+        solo.core.replication.append_to(solo.core.peers["b"], {"type": "append_entries", "transmission": "start"})
 
 
 def test_s8_command_is_applied_once_even_if_its_callback_raises() -> None:

@@ -42,7 +42,7 @@ def test_s3_a_snapshot_that_does_not_load_stops_the_node() -> None:
     solo = Solo()
     base = Base(500, 2, 499, 2, b"digest")
     solo.install("b", 2, base)
-    solo.core.engine.dump.deserialize = lambda: 1 / 0
+    solo.core.engine.serializer.deserialize = lambda: 1 / 0
     with pytest.raises(FailStop, match="did not load"):
         solo.fetches[0][2](base)
 

@@ -19,7 +19,7 @@ from tests.unit.cluster.consensus.solo import Solo, puts
 
 def test_s18_membership_comes_from_the_log_after_a_restart() -> None:
     solo = Solo()
-    first = solo.init_command({"a": "a-1", "b": "b-1", "c": "c-1"})
+    first = solo.build_init_command({"a": "a-1", "b": "b-1", "c": "c-1"})
     solo.append("b", 1, (1, 0), [(first, 2, 1)], commit=2)
     solo.restart()
     assert solo.core.membership.recorded == {"a": "a-1", "b": "b-1", "c": "c-1"}
@@ -162,7 +162,7 @@ def test_message_from_an_older_connection_is_ignored(without: Removal | None) ->
 @pytest.mark.parametrize("without", [None, guards.incarnations], indirect=True)
 def test_votes_and_acknowledgements_of_another_incarnation_are_ignored(without: Removal | None) -> None:
     solo = Solo()
-    first = solo.init_command({"a": "a-1", "b": "b-1", "c": "c-1"})
+    first = solo.build_init_command({"a": "a-1", "b": "b-1", "c": "c-1"})
     solo.append("b", 1, (1, 0), [(first, 2, 1)], commit=2)
     solo.sync()
     solo.core.on_connect("b", 50, "b-2", None)

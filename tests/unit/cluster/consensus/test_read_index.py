@@ -2,7 +2,7 @@
 
 import pytest
 
-from lastgood_server.cluster.consensus.read_index import UNAPPLIED_S_MAX
+from lastgood_server.cluster.consensus.read_index import APPLY_WAIT_TIMEOUT_S
 from lastgood_server.node.log.members import Configuration
 from tests.unit.cluster.consensus.solo import Solo, established_leader, follower_of_b, propose, puts
 
@@ -234,7 +234,7 @@ def test_read_on_a_follower_times_out_even_if_heartbeats_arrive(has_index):
     if has_index:
         respond_with_index(follower, 4)
     for expected in ([], [None], [None]):
-        follower.time += 0.6 * (UNAPPLIED_S_MAX if has_index else follower.settings.read_timeout_s)
+        follower.time += 0.6 * (APPLY_WAIT_TIMEOUT_S if has_index else follower.settings.read_timeout_s)
         follower.append("b", 1, (3, 1), [], commit=3)
         assert read == expected
 
@@ -267,7 +267,7 @@ def test_each_read_that_waits_for_an_entry_has_its_own_deadline():
     follower, reads = follower_of_b(), []
     for _ in range(3):
         reads += reads_waiting_for_an_entry(follower, 2)
-        follower.time += 0.6 * UNAPPLIED_S_MAX
+        follower.time += 0.6 * APPLY_WAIT_TIMEOUT_S
         follower.append("b", 1, (3, 1), [], commit=3)
         assert reads == [[None]] * (len(reads) - 2) + [[], []]
 

@@ -21,7 +21,9 @@ def configuration(number, **incarnations):
 
 def follower_of_b(incarnations=ABC):
     solo = Solo()
-    solo.append("b", 1, (1, 0), [(solo.init_command(incarnations), 2, 1), (solo.open_command(), 3, 1)], commit=3)
+    solo.append(
+        "b", 1, (1, 0), [(solo.build_init_command(incarnations), 2, 1), (solo.build_opening_command(), 3, 1)], commit=3
+    )
     solo.sync()
     solo.tick()
     return solo
@@ -35,7 +37,9 @@ def hello(solo, peer, incarnation, told):
 def test_replaced_member_does_not_campaign_in_an_old_configuration():
     solo = Solo(peers=("b",), join=True)
     hello(solo, "b", "b-1", configuration(9, a="a-1", b="b-1"))
-    solo.append("b", 5, (1, 0), [(solo.init_command({"a": "a-0"}), 2, 1), (solo.open_command(), 3, 1)], commit=3)
+    solo.append(
+        "b", 5, (1, 0), [(solo.build_init_command({"a": "a-0"}), 2, 1), (solo.build_opening_command(), 3, 1)], commit=3
+    )
     solo.sync()
     assert solo.core.membership.voters == {"a"} and solo.core.membership.lost_disk_reason is None
     for _ in range(3):
@@ -139,7 +143,7 @@ def test_deposed_leader_responds_to_an_old_read_without_an_append():
     old.core.tick()
     assert [message["type"] for sender, _, message in cluster.sent if sender == old.id] == ["read_answer"]
     with pytest.raises(InvariantViolation, match="only a leader may send appends"):
-        old.core.flow.send_now()
+        old.core.replication.send_now()
 
 
 @pytest.mark.parametrize("ids", ["abc", "abcde"])
