@@ -41,7 +41,7 @@ def decompress_body(body: bytes | bytearray | memoryview, codec: PageCodec, raw_
     else:
         raw = _decompress_zstd(body, raw_bytes)
     if len(raw) != raw_bytes:
-        raise InvalidTransferData(f"body of {len(raw)} bytes, expected {raw_bytes}")
+        raise InvalidTransferData(f"the body has {len(raw)} bytes, expected {raw_bytes}")
     return raw
 
 

@@ -1,6 +1,7 @@
 """Reads the frames that a sender returns on one connection, and passes them to the `TransferClient` as events.
 
-A protocol violation raises InvalidTransferData, which ends the connection.
+A protocol violation raises InvalidTransferData, which ends the connection. An *event* is a method of `Receiver` that is
+named for what has happened. `TransferClient.on` calls it under the client's lock.
 """
 
 from __future__ import annotations
@@ -66,7 +67,7 @@ class FrameReader:
     def _read_pages(self, header: Header) -> None:
         request = self._request_for(header)
         if header.body_bytes > request.nbytes + frames.bitmap_bytes(request.stop - request.start):
-            raise InvalidTransferData(f"{header.body_bytes} bytes of pages, asked for {request.nbytes}")
+            raise InvalidTransferData(f"received {header.body_bytes} bytes of pages, but requested {request.nbytes}")
         body = self._pages_buffer[: header.body_bytes]
         self._connection.receive_into([body])
         self._client.handle_response(request, header, body)
@@ -79,12 +80,14 @@ class FrameReader:
     def _read_manifest_part(self, header: Header) -> None:
         total_bytes, offset, part = frames.decode_manifest_part(bytes(self._connection.receive_body(header)))
         self._client.record_peer_progress(header.body_bytes)
-        if total_bytes == 0:
+        if total_bytes == 0:  # The peer serves the manifest that this node already has.
             self._client.on(Receiver.unchanged)
             return
         buffer = self._manifest_buffer
         if offset != len(buffer) or total_bytes > MANIFEST_BYTES_MAX or len(part) > frames.BODY_BYTES_MAX:
-            raise InvalidTransferData(f"manifest part at {offset} of {total_bytes}, expected {len(buffer)}")
+            raise InvalidTransferData(
+                f"invalid manifest part at offset {offset} of {total_bytes}, expected offset {len(buffer)}"
+            )
         buffer += part
         if len(buffer) == total_bytes:
             self._manifest_buffer = bytearray()

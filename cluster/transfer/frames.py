@@ -162,7 +162,7 @@ _encode = msgspec.msgpack.Encoder().encode
 
 # Pages and chunks have no CRC, because their digests are stronger. A part of a manifest has one, although the manifest
 # has a digest too, because a CRC detects corruption before all parts have arrived.
-WITHOUT_CRC: Final = frozenset({FrameKind.PAGES, FrameKind.CHUNKS})
+KINDS_WITHOUT_CRC: Final = frozenset({FrameKind.PAGES, FrameKind.CHUNKS})
 
 
 def encode_header(
@@ -174,7 +174,7 @@ def encode_header(
 
 def encode_frame(kind: FrameKind, request_id: int, body: bytes = b"", codec: PageCodec = PageCodec.RAW) -> bytes:
     """Encodes a header and its body. A response has the `request_id` of its request."""
-    crc = 0 if kind in WITHOUT_CRC else zlib.crc32(body)
+    crc = 0 if kind in KINDS_WITHOUT_CRC else zlib.crc32(body)
     return encode_header(kind, request_id, len(body), crc, codec) + body
 
 
@@ -192,7 +192,7 @@ def decode_header(raw: bytes | bytearray | memoryview) -> Header:
     if header_crc != zlib.crc32(bytes(raw[:_HEADER_CRC_OFFSET])):
         raise InvalidTransferData("frame header checksum mismatch")
     if body_bytes > BODY_BYTES_MAX or reserved != 0:
-        raise InvalidTransferData(f"frame of {body_bytes} bytes, at most {BODY_BYTES_MAX}")
+        raise InvalidTransferData(f"invalid header for a frame of {body_bytes} bytes (the limit is {BODY_BYTES_MAX})")
     try:
         return Header(FrameKind(kind), PageCodec(codec), request_id, body_bytes, body_crc)
     except ValueError as error:
@@ -202,8 +202,8 @@ def decode_header(raw: bytes | bytearray | memoryview) -> Header:
 def check_body(header: Header, body: bytes | bytearray | memoryview) -> None:
     """Raises InvalidTransferData if the body's length or checksum does not match the header."""
     if len(body) != header.body_bytes:
-        raise InvalidTransferData(f"body of {len(body)} bytes, header says {header.body_bytes}")
-    if header.kind not in WITHOUT_CRC and zlib.crc32(body) != header.body_crc:
+        raise InvalidTransferData(f"the body has {len(body)} bytes, but its header declares {header.body_bytes}")
+    if header.kind not in KINDS_WITHOUT_CRC and zlib.crc32(body) != header.body_crc:
         raise InvalidTransferData(f"checksum mismatch in a {header.kind.name} frame")
 
 
@@ -212,7 +212,7 @@ def decode_control(kind: FrameKind, body: bytes | bytearray | memoryview) -> Con
     try:
         return msgspec.msgpack.decode(body, type=CONTROL_BODY_TYPES[kind])
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
-        raise InvalidTransferData(f"body of {kind.name}: {error}") from error
+        raise InvalidTransferData(f"invalid body in a {kind.name} frame: {error}") from error
 
 
 # A manifest part begins with the total size and its offset. A total of 0 means that the receiver's manifest is current.
@@ -270,7 +270,7 @@ def split_pages(body: memoryview, page_count: int) -> tuple[np.ndarray, memoryvi
     """
     bitmap_size = bitmap_bytes(page_count)
     if len(body) < bitmap_size:
-        raise InvalidTransferData(f"PAGES of {len(body)} bytes for {page_count} pages")
+        raise InvalidTransferData(f"a PAGES body of {len(body)} bytes is too short for {page_count} pages")
     bits = np.unpackbits(np.frombuffer(body[len(body) - bitmap_size :], np.uint8), bitorder="little")
     if bits[page_count:].any():
         raise InvalidTransferData("the PAGES bitmap lists pages that were not requested")
@@ -289,7 +289,9 @@ def _split_page_size(
     page_count, extra_bytes = divmod(len(rows), row_bytes)
     is_well_formed = 12 <= page_shift <= 16 and page_count > 0 and extra_bytes == 0
     if not is_well_formed or page_count << page_shift > bytes_max:
-        raise InvalidTransferData(f"{kind_name} of {len(rows)} bytes for pages of {1 << min(page_shift, 63)} bytes")
+        raise InvalidTransferData(
+            f"invalid {kind_name} request of {len(rows)} bytes for pages of {1 << min(page_shift, 63)} bytes"
+        )
     return 1 << page_shift, rows
 
 
@@ -321,7 +323,9 @@ def decode_found_pages(body: bytes | bytearray | memoryview, count: int, page_si
     offset = count
     are_flags_valid = len(flags) == count and set(flags) <= {0, 1}
     if not are_flags_valid or len(body) != count + sum(flags) * page_size:
-        raise InvalidTransferData(f"FOUND_PAGES of {len(body)} bytes for {count} pages of {page_size}")
+        raise InvalidTransferData(
+            f"invalid FOUND_PAGES body of {len(body)} bytes for {count} pages of size {page_size}"
+        )
     pages: list[bytes | None] = []
     for is_found in flags:
         pages.append(bytes(body[offset : offset + page_size]) if is_found else None)
@@ -355,7 +359,7 @@ def decode_refs_body(body: bytes | memoryview) -> tuple[int, memoryview]:
         raise InvalidTransferData(f"truncated REFS body of {len(body)} bytes")
     (raw_bytes,) = REFS_BODY_HEADER.unpack_from(body)
     if raw_bytes > BODY_BYTES_MAX:
-        raise InvalidTransferData(f"REFS of {raw_bytes} bytes when unpacked, at most {BODY_BYTES_MAX}")
+        raise InvalidTransferData(f"a REFS body decompresses to {raw_bytes} bytes (the limit is {BODY_BYTES_MAX})")
     return raw_bytes, memoryview(body)[REFS_BODY_HEADER.size :]
 
 

@@ -153,7 +153,9 @@ def decode_leaves(body: bytes | memoryview) -> list[tuple[int, bytes, LeafEntrie
         offset += LEAF_HEADER.size
         stop = offset + column_bytes + DIGEST_BYTES * count
         if count > ENTRIES_PER_LEAF or reserved != 0 or stop > len(view):
-            raise InvalidTransferData(f"leaf {leaf_id}: {count} entries in {len(view) - offset} bytes")
+            raise InvalidTransferData(
+                f"leaf {leaf_id} has an invalid header: {count} entries in {len(view) - offset} bytes"
+            )
         columns = _decompress_columns(view[offset : offset + column_bytes], codec, count * (ENTRY_BYTES - DIGEST_BYTES))
         digests = bytes(view[offset + column_bytes : stop])
         positions, entries = _decode_columns(leaf_id, columns, count, digests)
@@ -174,11 +176,11 @@ def _decompress_columns(compressed: memoryview, codec: int, raw_bytes: int) -> b
         try:
             columns = lz4.block.decompress(compressed, uncompressed_size=raw_bytes)
         except (lz4.block.LZ4BlockError, ValueError) as error:
-            raise InvalidTransferData(f"leaf entries: {error}") from error
+            raise InvalidTransferData(f"cannot decompress the leaf entries: {error}") from error
     else:
         raise InvalidTransferData(f"leaf entries have the unknown codec {codec}")
     if len(columns) != raw_bytes:
-        raise InvalidTransferData(f"leaf entries of {len(columns)} bytes, expected {raw_bytes}")
+        raise InvalidTransferData(f"the leaf entries have {len(columns)} bytes, expected {raw_bytes}")
     return columns
 
 

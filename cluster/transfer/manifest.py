@@ -63,8 +63,8 @@ CHUNK_ROW: Final = np.dtype([("digest", "u1", (16,)), ("raw_bytes", "<u4"), ("pu
 invariant(LEAF_ROW.itemsize == 48 and CHUNK_ROW.itemsize == 24, "the manifest must match docs/internals/format.md")
 
 CHUNK_BYTES: Final = 256 * 1024  # the maximum uncompressed size of a chunk
-META: Final = 0  # the purpose of a chunk that holds a part of the encoded state (state_wire.py)
-UNDO: Final = 1  # the purpose of a chunk that holds undo records
+METADATA_CHUNK: Final = 0  # the purpose of a chunk that holds a part of the encoded state (state_wire.py)
+UNDO_CHUNK: Final = 1  # the purpose of a chunk that holds undo records
 PAGE_SHIFTS: Final = range(12, 17)  # log2 of the supported page sizes
 # The receiver stores a manifest in one record (`PAYLOAD_BYTES_MAX` in wal/frame.py).
 MANIFEST_BYTES_MAX: Final = 1 << 30
@@ -153,7 +153,9 @@ def decode_manifest(raw: bytes | bytearray | memoryview) -> Manifest:
         raise InvalidTransferData("manifest digest mismatch")
     chunks_offset = HEADER.size + leaf_count * LEAF_ROW.itemsize
     if len(body) != chunks_offset + chunk_count * CHUNK_ROW.itemsize:
-        raise InvalidTransferData(f"manifest of {len(body)} bytes for {leaf_count} leaves and {chunk_count} chunks")
+        raise InvalidTransferData(
+            f"the manifest size {len(body)} does not match its {leaf_count} leaves and {chunk_count} chunks"
+        )
     leaves = np.frombuffer(body, LEAF_ROW, leaf_count, HEADER.size)
     chunks = np.frombuffer(body, CHUNK_ROW, chunk_count, chunks_offset)
     are_page_sizes_valid = np.isin(leaves["page_shift"], list(PAGE_SHIFTS)).all()

@@ -35,21 +35,21 @@ BUSY_STALL_S: Final = 600.0  # This limit applies instead while the receiver is 
 DISK_FULL_HOLD_S: Final = 2.0  # This limit applies despite progress if the node needs the checkpoint's disk space.
 # For a connected receiver, the limits double after each timeout, up to this factor, so that a slow one still finishes.
 TIMEOUT_FACTOR_MAX: Final = 256
-LINGER_S: Final = 180.0  # A transfer fails after this long without a connection.
+RECONNECT_TIMEOUT_S: Final = 180.0  # A transfer fails after this long without a connection.
 
 
 @dataclass(eq=False)
 class PinnedTransfer:
     """The sender's state of one transfer. Times are in seconds of a monotonic clock."""
 
-    tracked: Tracked  # its entry in the list of transfers
+    list_entry: Tracked  # its entry in the list of transfers
     checkpoint: PinnedCheckpoint | None = None  # None after a release
     connections: list[TransferSocket] = field(default_factory=list)
     # For each page size and slot, 32 bits of the digest of the page that was last sent from it. They identify resent
     # pages.
-    sent_tags: dict[int, np.ndarray] = field(default_factory=dict)
+    sent_digest_prefixes: dict[int, np.ndarray] = field(default_factory=dict)
     seen_requests: set[tuple[int, int]] = field(default_factory=set)  # the kind and CRC of each request
-    has_chunks: bool = False  # whether the receiver has all metadata and undo records of `checkpoint`
+    receiver_has_chunks: bool = False  # whether the receiver has all metadata and undo records of `checkpoint`
     timeout_factor: int = 1
     pinned_at: float = 0.0
     progressed_at: float = 0.0
@@ -80,7 +80,7 @@ class CheckpointPins:
         self._waiting_nodes: list[str] = []  # nodes for which a checkpoint is being built
         # A new checkpoint that no transfer uses yet, and the time when it was built. Building it can take a minute,
         # during which the receiver may lose its connection.
-        self._unclaimed: tuple[PinnedCheckpoint, float] | None = None
+        self._unclaimed_checkpoint: tuple[PinnedCheckpoint, float] | None = None
 
     def receivers(self) -> set[str]:
         """Returns the nodes that are waiting for a checkpoint, or have one and are connected."""
@@ -90,7 +90,7 @@ class CheckpointPins:
                 for transfer in self._transfers.values()
                 if transfer.checkpoint is not None and transfer.connections
             ]
-            return {*self._waiting_nodes, *(transfer.tracked.row.peer or "" for transfer in active_transfers)}
+            return {*self._waiting_nodes, *(transfer.list_entry.row.peer or "" for transfer in active_transfers)}
 
     def find_known_checkpoint(self, request: GetManifest) -> PinnedCheckpoint | None:
         """Returns the checkpoint whose manifest the receiver has, if a transfer still uses it."""
@@ -106,7 +106,7 @@ class CheckpointPins:
             self._waiting_nodes.append(node)
         try:
             checkpoint = self._source.choose(index_min, space_digests, in_blocks=in_blocks)
-            self._unclaimed = checkpoint, self.now()
+            self._unclaimed_checkpoint = checkpoint, self.now()
             return checkpoint
         finally:
             with self._lock:
@@ -121,33 +121,33 @@ class CheckpointPins:
     ) -> PinnedTransfer:
         """Pins `checkpoint` for a transfer, and registers the connection."""
         with self._lock:
-            tracked = self._registry.start(hello.transfer, purpose=hello.purpose, direction="out", peer=hello.node)
-            transfer = self._transfers.setdefault(hello.transfer, PinnedTransfer(tracked))
+            list_entry = self._registry.start(hello.transfer, purpose=hello.purpose, direction="out", peer=hello.node)
+            transfer = self._transfers.setdefault(hello.transfer, PinnedTransfer(list_entry))
             if transfer.checkpoint is not checkpoint:
                 self._unpin(transfer)
                 transfer.checkpoint = checkpoint
                 transfer.seen_requests = set()
-                transfer.has_chunks = False
+                transfer.receiver_has_chunks = False
                 transfer.pinned_at = transfer.progressed_at = self.now()
-            is_resumed = receiver_has_manifest or bool(transfer.connections) or tracked.row.done_bytes > 0
+            is_resumed = receiver_has_manifest or bool(transfer.connections) or list_entry.row.done_bytes > 0
             if connection not in transfer.connections:
                 transfer.connections.append(connection)
-            if self._unclaimed is not None:
-                unclaimed_checkpoint, _ = self._unclaimed
+            if self._unclaimed_checkpoint is not None:
+                unclaimed_checkpoint, _ = self._unclaimed_checkpoint
                 if unclaimed_checkpoint is checkpoint:
-                    self._unclaimed = None
-        tracked.activity = f"{hello.node} is not requesting pages; see that node's transfer list for the reason"
-        tracked.update(state="running", reason=None, resumes=tracked.row.resumes + is_resumed)
-        self._registry.emit_event("transfer.resumed" if is_resumed else "transfer.started", tracked)
+                    self._unclaimed_checkpoint = None
+        list_entry.activity = f"{hello.node} is not requesting pages; see that node's transfer list for the reason"
+        list_entry.update(state="running", reason=None, resumes=list_entry.row.resumes + is_resumed)
+        self._registry.emit_event("transfer.resumed" if is_resumed else "transfer.started", list_entry)
         return transfer
 
     def record_chunks_received(self, transfer: PinnedTransfer) -> None:
         """Records that the receiver has all chunks, and releases the undo records if no other receiver needs them."""
         with self._lock:
-            transfer.has_chunks = True
+            transfer.receiver_has_chunks = True
             checkpoint = transfer.checkpoint
             sharing_transfers = [other for other in self._transfers.values() if other.checkpoint is checkpoint]
-            if checkpoint is not None and all(other.has_chunks for other in sharing_transfers):
+            if checkpoint is not None and all(other.receiver_has_chunks for other in sharing_transfers):
                 checkpoint.is_shareable = False
                 checkpoint.undo_hold = None
 
@@ -157,7 +157,7 @@ class CheckpointPins:
             transfer.connections.remove(connection)
             transfer.disconnected_at = self.now()
             if not transfer.connections and transfer.checkpoint is not None:
-                transfer.tracked.update(state="retrying", reason=f"the connection has ended: {reason}")
+                transfer.list_entry.update(state="retrying", reason=f"the connection has ended: {reason}")
 
     def finish(self, transfer: PinnedTransfer) -> None:
         """Ends a transfer whose receiver has everything."""
@@ -172,29 +172,29 @@ class CheckpointPins:
     def clear(self, reason: str) -> None:
         """Releases everything, and ends all transfers as failed."""
         with self._lock:
-            self._unclaimed = None
+            self._unclaimed_checkpoint = None
             for transfer in list(self._transfers.values()):
-                transfer.tracked.update(reason=reason)
+                transfer.list_entry.update(reason=reason)
                 self._unpin(transfer)
-                transfer.tracked.finish("failed")
+                transfer.list_entry.finish("failed")
             self._transfers.clear()
 
     def sweep(self) -> None:
         """Releases the checkpoints that have timed out, and fails the transfers whose receivers have not returned."""
         with self._lock:
             now = self.now()
-            if self._unclaimed is not None:
-                checkpoint, built_at = self._unclaimed
+            if self._unclaimed_checkpoint is not None:
+                checkpoint, built_at = self._unclaimed_checkpoint
                 timeout_s = DISK_FULL_HOLD_S if self._occupies_needed_space(checkpoint) else STALL_S
                 if now - built_at > timeout_s:
                     checkpoint.is_shareable = False
-                    self._unclaimed = None
+                    self._unclaimed_checkpoint = None
             for transfer in list(self._transfers.values()):
                 if reason := self._release_reason(transfer, now):
-                    log.warning("transfer.released", peer=transfer.tracked.row.peer, reason=reason)
+                    log.warning("transfer.released", peer=transfer.list_entry.row.peer, reason=reason)
                     transfer.timeout_factor = min(2 * transfer.timeout_factor, TIMEOUT_FACTOR_MAX)
                     self._release(transfer, reason)
-                if not transfer.connections and now - transfer.disconnected_at > LINGER_S:
+                if not transfer.connections and now - transfer.disconnected_at > RECONNECT_TIMEOUT_S:
                     self._finish_as(transfer, "failed")
 
     def _release_reason(self, transfer: PinnedTransfer, now: float) -> str | None:
@@ -218,7 +218,7 @@ class CheckpointPins:
 
     def _release(self, transfer: PinnedTransfer, reason: str) -> None:
         self._unpin(transfer)
-        transfer.tracked.update(state="waiting", reason=reason)
+        transfer.list_entry.update(state="waiting", reason=reason)
         for connection in transfer.connections:
             connection.close()
 
@@ -229,7 +229,7 @@ class CheckpointPins:
 
     def _finish_as(self, transfer: PinnedTransfer, state: str) -> None:
         self._unpin(transfer)
-        if self._transfers.get(transfer.tracked.row.id) is transfer:
-            del self._transfers[transfer.tracked.row.id]
-            transfer.tracked.finish(state)
-            self._registry.emit_event("transfer.finished", transfer.tracked)
+        if self._transfers.get(transfer.list_entry.row.id) is transfer:
+            del self._transfers[transfer.list_entry.row.id]
+            transfer.list_entry.finish(state)
+            self._registry.emit_event("transfer.finished", transfer.list_entry)

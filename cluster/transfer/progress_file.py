@@ -99,7 +99,9 @@ def decode_plan(payload: memoryview) -> SlotPlan:
         raise InvalidTransferData(f"truncated plan of {len(payload)} bytes")
     page_size, count = PLAN_HEADER.unpack_from(payload)
     if len(payload) != PLAN_HEADER.size + (4 + DIGEST_BYTES) * count or page_size not in PAGE_SIZES:
-        raise InvalidTransferData(f"a plan of {count} slots for pages of {page_size} bytes in {len(payload)} bytes")
+        raise InvalidTransferData(
+            f"invalid plan of {count} slots for pages of {page_size} bytes in {len(payload)} bytes"
+        )
     slots = np.frombuffer(payload, "<u4", count, PLAN_HEADER.size).astype(np.uint32)
     digests = np.frombuffer(payload, np.uint8, 16 * count, PLAN_HEADER.size + 4 * count).reshape(count, 16)
     return SlotPlan(page_size, slots, digests.copy())

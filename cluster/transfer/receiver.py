@@ -30,7 +30,7 @@ from lastgood_server.cluster.transfer.frames import FRAME_BYTES, FrameKind, Inva
 from lastgood_server.cluster.transfer.manifest import Manifest
 from lastgood_server.cluster.transfer.peer_link import PeerLink, PeerState
 from lastgood_server.cluster.transfer.rate_limit import TokenBucket
-from lastgood_server.cluster.transfer.settings import WINDOW_BYTES
+from lastgood_server.cluster.transfer.settings import INITIAL_WINDOW_BYTES
 from lastgood_server.wal.checks import invariant
 
 if TYPE_CHECKING:
@@ -90,7 +90,7 @@ class Receiver:
         client: TransferClient,
         bucket: TokenBucket,
         *,
-        window_bytes: int = WINDOW_BYTES,
+        window_bytes: int = INITIAL_WINDOW_BYTES,
         stored_manifest: Manifest | None = None,
         members: Callable[[], Iterable[str]] = tuple,
     ) -> None:
@@ -108,7 +108,7 @@ class Receiver:
         self.resent_bytes = 0  # upper bound of the bytes requested more than once
         self._client = client
         self._effects: list[Callable[[], None]] = []  # calls to make after the current event, in order
-        self._bucket = bucket
+        self._rate_limiter = bucket
         self._window_bytes = window_bytes
         self._last_request_id = 0
         self._requested_known_manifest = False
@@ -208,6 +208,7 @@ class Receiver:
 
     def refused(self, code: str, detail: str) -> None:
         """Handles the peer's refusal (frames.RefusedBody)."""
+        # "gone" means that the peer no longer has the checkpoint.
         if code == "gone" and (self.link.is_serving or self._requested_known_manifest):
             self._requeue()
             self._request_manifest(b"")
@@ -215,7 +216,7 @@ class Receiver:
             self._change_peer(f"{code}: {detail}")
 
     def _change_peer(self, reason: str) -> None:
-        self._queue_effect(self._client.drop, reason, rotate=True)
+        self._queue_effect(self._client.drop, reason, try_next_peer=True)
 
     def tick(self) -> None:
         """Handles the passing of time: the rate limit may allow more requests."""
@@ -227,7 +228,7 @@ class Receiver:
         """Handles the peer's response that it serves the manifest that this node already has."""
         known_manifest = self.manifest or self.stored_manifest
         if known_manifest is None:
-            self._change_peer("peer says that a manifest is unchanged that nobody has")
+            self._change_peer("the peer reports an unchanged manifest, but this node has none")
         else:
             self.got_manifest(known_manifest)
 
@@ -291,7 +292,7 @@ class Receiver:
         link = self.link
         invariant(request_id in link.in_flight, "a response must match a request", peer=link.peer, request=request_id)
         request = link.record_response(request_id, self._now_ms, wire_bytes=wire_bytes)
-        self._bucket.correct(request.nbytes, wire_bytes)
+        self._rate_limiter.correct(request.nbytes, wire_bytes)
         self._verifying[request_id] = request
         self._verifying_bytes += request.nbytes
 
@@ -334,7 +335,7 @@ class Receiver:
         """Sends as many requests as the window and the rate limit allow. Ends the phase when none remain."""
         if self.phase not in (Phase.FETCHING_METADATA, Phase.FETCHING_PAGES):
             return
-        while self._backlog and self.link.is_serving and self._bucket.wait_s() <= 0:
+        while self._backlog and self.link.is_serving and self._rate_limiter.wait_s() <= 0:
             if not self._send_next():
                 break
         if not self._backlog and not self._has_open_requests:
@@ -376,7 +377,7 @@ class Receiver:
         self._backlog.popleft()
         if remainder is not None:
             self._backlog.appendleft(remainder)
-        self._bucket.spend(request.nbytes)
+        self._rate_limiter.spend(request.nbytes)
         self._last_request_id += 1
         codec = link.record_request(self._last_request_id, request, self._now_ms)
         self._queue_effect(self._client.ask, self._last_request_id, request, codec)

@@ -20,7 +20,7 @@ from lastgood_server.cluster.transfer.digest_index import NO_SLOT
 from lastgood_server.cluster.transfer.frames import FrameKind
 from lastgood_server.cluster.transfer.leaf_entries import ENTRY_BYTES, LEAF_HEADER, LeafEntries, decode_leaf
 from lastgood_server.cluster.transfer.local_pages import LocalState
-from lastgood_server.cluster.transfer.manifest import META, UNDO, Manifest, chunk_rows
+from lastgood_server.cluster.transfer.manifest import METADATA_CHUNK, UNDO_CHUNK, Manifest, chunk_rows
 from lastgood_server.cluster.transfer.progress_file import KEY_BYTES
 from lastgood_server.cluster.transfer.receiver import FetchRequest
 from lastgood_server.cluster.transfer.slot_pool import SlotPool
@@ -84,16 +84,16 @@ class Round:
         # A node that has any pages requests undo records with digests in place of pages, since it may have those.
         undo_kind = FrameKind.GET_REFS if self.local.heaps else FrameKind.GET_CHUNKS
         return [
-            *self.request_chunks(FrameKind.GET_CHUNKS, missing_chunks[META]),
-            *self.request_chunks(undo_kind, missing_chunks[UNDO]),
+            *self.request_chunks(FrameKind.GET_CHUNKS, missing_chunks[METADATA_CHUNK]),
+            *self.request_chunks(undo_kind, missing_chunks[UNDO_CHUNK]),
             *self.request_leaves(missing_leaves),
         ]
 
     def _find_missing_chunks(self, received_chunks: Container[bytes]) -> dict[int, list[int]]:
         """Returns the numbers of the missing chunks, by purpose."""
-        missing_chunks: dict[int, list[int]] = {META: [], UNDO: []}
+        missing_chunks: dict[int, list[int]] = {METADATA_CHUNK: [], UNDO_CHUNK: []}
         for number, (digest, _, purpose) in enumerate(chunk_rows(self.manifest.chunks)):
-            is_available = digest in received_chunks or (purpose == UNDO and self.local.has_undo(digest))
+            is_available = digest in received_chunks or (purpose == UNDO_CHUNK and self.local.has_undo(digest))
             if not is_available:
                 missing_chunks[purpose].append(number)
         return missing_chunks

@@ -36,7 +36,7 @@ HANDSHAKE_MS: Final = 5_000
 CONNECTIONS_MAX: Final = 32
 HANDSHAKES_MAX: Final = 64  # concurrent TLS handshakes
 ACCEPT_RETRY_S: Final = 0.1
-HELLO_S: Final = 1.0  # the time allowed for a handshake or a hello once a limit is reached
+HELLO_GRACE_S: Final = 1.0  # the time allowed for a handshake or a hello once a limit is reached
 
 
 FindPages = Callable[[int, np.ndarray], list[bytes | None]]  # see `PageFinder.find`
@@ -156,7 +156,7 @@ class TransferServer:
             silent_connections = [
                 connection
                 for connection, started_at in self._connections.items()
-                if started_at is not None and now - started_at > HELLO_S
+                if started_at is not None and now - started_at > HELLO_GRACE_S
             ]
         for connection in silent_connections:
             connection.close()
@@ -168,7 +168,7 @@ class TransferServer:
         slow_sockets = [
             sock
             for sock, started_at in self._handshakes.items()
-            if now - started_at > HELLO_S and isinstance(sock, ssl.SSLSocket)
+            if now - started_at > HELLO_GRACE_S and isinstance(sock, ssl.SSLSocket)
         ]
         for sock in slow_sockets:
             del self._handshakes[sock]

@@ -21,7 +21,7 @@ from lastgood_server.cluster.transfer import compression, frames
 from lastgood_server.cluster.transfer.digest_index import NO_SLOT
 from lastgood_server.cluster.transfer.frames import FrameKind, Header, InvalidTransferData, PageCodec
 from lastgood_server.cluster.transfer.leaf_entries import encode_leaf
-from lastgood_server.cluster.transfer.manifest import UNDO, Manifest, encode_manifest, space_list_digest
+from lastgood_server.cluster.transfer.manifest import UNDO_CHUNK, Manifest, encode_manifest, space_list_digest
 from lastgood_server.cluster.transfer.pins import PinnedTransfer
 from lastgood_server.cluster.transfer.source import PinnedCheckpoint, Unavailable
 from lastgood_server.cluster.transfer.wire import TransferSocket
@@ -66,7 +66,7 @@ class ServingSession:
         is_hello = kind is FrameKind.HELLO
         expects_hello = self._hello is None
         if handler is None or is_hello != expects_hello:
-            raise InvalidTransferData(f"{kind.name} {'before' if expects_hello else 'after'} a hello")
+            raise InvalidTransferData(f"unexpected {kind.name} frame {'before' if expects_hello else 'after'} a hello")
         decode = partial(frames.decode_control, kind) if kind in frames.CONTROL_BODY_TYPES else _DECODERS.get(kind)
         handler(self, header, decode(body) if decode is not None else None)
 
@@ -103,7 +103,7 @@ class ServingSession:
         """Ends the session, because all data is durable on the receiver or it has reported a reason to stop."""
         self._is_open = False
         if self.transfer is not None and self._stop_reason:
-            self._server.pins.release(self.transfer, f"{self.transfer.tracked.row.peer} stops: {self._stop_reason}")
+            self._server.pins.release(self.transfer, f"{self.transfer.list_entry.row.peer} stops: {self._stop_reason}")
         elif self.transfer is not None:
             self._server.pins.finish(self.transfer)
 
@@ -112,7 +112,7 @@ class ServingSession:
         transfer = self._require_transfer()
         self._stop_reason = progress.reason[:REASON_CHARS_MAX]
         if not progress.reason:
-            transfer.tracked.update(total_bytes=progress.total_bytes)
+            transfer.list_entry.update(total_bytes=progress.total_bytes)
             self._server.pins.record_chunks_received(transfer)
 
     def _run_with_keepalive(self, request_id: int, work: Callable[[], Any], *, name: str) -> Any:
@@ -126,7 +126,7 @@ class ServingSession:
             partial(threads.spawn, name=name),
             work,
             WAIT_INTERVAL_S,
-            lambda: self._connection.send(frames.encode_wait(request_id, self._server.source.steps)),
+            lambda: self._connection.send(frames.encode_wait(request_id, self._server.source.progress_count)),
         )
 
     def _handle_find_pages(self, header: Header, request: tuple[int, np.ndarray]) -> None:
@@ -138,7 +138,7 @@ class ServingSession:
 
     def _handle_have_spaces(self, header: Header, digests: bytes) -> None:
         if len(self._space_digests) + len(digests) > frames.SPACES_BYTES_MAX:
-            raise InvalidTransferData(f"more than {frames.SPACES_BYTES_MAX} bytes of digests of spaces")
+            raise InvalidTransferData(f"the list of space digests exceeds {frames.SPACES_BYTES_MAX} bytes")
         self._space_digests += digests
         self._connection.send(frames.encode_wait(header.request, len(self._space_digests)))
 
@@ -159,7 +159,8 @@ class ServingSession:
         hello = self._hello
         pins = self._server.pins
         if hello is None:
-            raise InvalidTransferData("request before a hello")
+            raise InvalidTransferData("received a request before a hello")
+        # `request.have` is the digest of the receiver's manifest, and `request.without` that of its list of spaces.
         space_digests = bytes(self._space_digests)
         self._space_digests = bytearray()
         checkpoint = pins.find_known_checkpoint(request)
@@ -204,7 +205,7 @@ class ServingSession:
         leaf_count = len(checkpoint.manifest.leaves)
         if len(requests) > REQUEST_LEAVES_MAX or not (requests["leaf"] < leaf_count).all():
             raise InvalidTransferData(
-                f"request for {len(requests)} items (at most {REQUEST_LEAVES_MAX}) of {leaf_count} leaves"
+                f"invalid request for {len(requests)} of {leaf_count} leaves (the limit is {REQUEST_LEAVES_MAX})"
             )
         body = b"".join(
             encode_leaf(leaf_id, checkpoint.entries(leaf_id), since=since) for leaf_id, since in requests.tolist()
@@ -219,10 +220,10 @@ class ServingSession:
         rows = checkpoint.manifest.chunks
         if len(chunk_numbers) > REQUEST_CHUNKS_MAX or not (chunk_numbers < len(rows)).all():
             raise InvalidTransferData(
-                f"request for {len(chunk_numbers)} chunks (at most {REQUEST_CHUNKS_MAX}) of {len(rows)}"
+                f"invalid request for {len(chunk_numbers)} of {len(rows)} chunks (the limit is {REQUEST_CHUNKS_MAX})"
             )
         if (nbytes := int(rows["raw_bytes"][chunk_numbers].sum())) > frames.FRAME_BYTES:
-            raise InvalidTransferData(f"request for chunks of {nbytes} bytes together, at most {frames.FRAME_BYTES}")
+            raise InvalidTransferData(f"the requested chunks total {nbytes} bytes (the limit is {frames.FRAME_BYTES})")
         try:
             raw = b"".join(checkpoint.chunks.read(chunk_numbers.tolist(), refs=as_refs))
         except Unavailable as error:
@@ -234,7 +235,7 @@ class ServingSession:
         self._connection.send(
             frames.encode_frame(FrameKind.REFS if as_refs else FrameKind.CHUNKS, header.request, bytes(body), codec)
         )
-        is_undo = rows["purpose"][chunk_numbers[0]] == UNDO
+        is_undo = rows["purpose"][chunk_numbers[0]] == UNDO_CHUNK
         self._count_response(len(raw) if is_undo else 0)
 
     def _send_pages(self, header: Header, request: tuple[int, np.ndarray]) -> None:
@@ -257,7 +258,7 @@ class ServingSession:
         body_bytes = sum(map(len, views)) + len(bitmap)
         # The pages are already marked as sent, so a retry counts as a resend. They must count as done even if this send
         # fails.
-        transfer.tracked.update(done_bytes=transfer.tracked.row.done_bytes + raw_bytes - resent_count * page_size)
+        transfer.list_entry.update(done_bytes=transfer.list_entry.row.done_bytes + raw_bytes - resent_count * page_size)
         self._connection.send(
             frames.encode_header(FrameKind.PAGES, header.request, body_bytes, 0, codec), *views, bitmap
         )
@@ -285,7 +286,7 @@ class ServingSession:
         """
         transfer = self.transfer
         if transfer is None:
-            raise InvalidTransferData("request before a manifest was chosen")
+            raise InvalidTransferData("received a request before a manifest was chosen")
         return transfer
 
     def _count_response(self, done_bytes: int, resent_bytes: int = 0, codec: PageCodec = PageCodec.RAW) -> None:
@@ -293,8 +294,8 @@ class ServingSession:
         transfer = self._require_transfer()
         sent_bytes = self._connection.sent_bytes - self._counted_sent_bytes
         self._counted_sent_bytes = self._connection.sent_bytes
-        row = transfer.tracked.row
-        transfer.tracked.update(
+        row = transfer.list_entry.row
+        transfer.list_entry.update(
             done_bytes=row.done_bytes + done_bytes,
             resent_bytes=row.resent_bytes + resent_bytes,
             codec=codec.name.lower(),
@@ -309,14 +310,14 @@ def _mark_sent(transfer: PinnedTransfer, heap: Heap, slots: U32) -> int:
     The receiver may be retrying because the bytes were wrong. Such pages are therefore verified first, and the entries
     of corrupt ones in `slots` are replaced with NO_SLOT.
     """
-    sent_tags = transfer.sent_tags.get(heap.page_size, np.empty(0, np.uint32))
-    if len(sent_tags) < heap.slots:
-        sent_tags = transfer.sent_tags[heap.page_size] = np.concatenate(
-            (sent_tags, np.zeros(heap.slots - len(sent_tags), np.uint32))
+    sent_digest_prefixes = transfer.sent_digest_prefixes.get(heap.page_size, np.empty(0, np.uint32))
+    if len(sent_digest_prefixes) < heap.slots:
+        sent_digest_prefixes = transfer.sent_digest_prefixes[heap.page_size] = np.concatenate(
+            (sent_digest_prefixes, np.zeros(heap.slots - len(sent_digest_prefixes), np.uint32))
         )
-    tags = heap.digests[slots].view(np.uint32)[:, 0] | 1  # A tag is never 0, which means that nothing was sent.
-    resent_rows = np.flatnonzero((sent_tags[slots] == tags) & (slots != NO_SLOT))
-    sent_tags[slots] = tags
+    digest_prefixes = heap.digests[slots].view(np.uint32)[:, 0] | 1  # never 0, which means that nothing was sent
+    resent_rows = np.flatnonzero((sent_digest_prefixes[slots] == digest_prefixes) & (slots != NO_SLOT))
+    sent_digest_prefixes[slots] = digest_prefixes
     if len(resent_rows):
         for row in resent_rows[~verify_slots(heap, slots[resent_rows])].tolist():
             if not heap.reread(int(slots[row])):

@@ -14,7 +14,7 @@ from lastgood_server.cluster.transfer.rate_limit import TokenBucket
 from lastgood_server.cluster.transfer.wire import REAL_SOCKETS, Sockets
 
 # The initial limit on requested but unverified bytes, which an interruption may cause to be sent again.
-WINDOW_BYTES: Final = 1024 * 1024
+INITIAL_WINDOW_BYTES: Final = 1024 * 1024
 
 
 class TransferSettings(msgspec.Struct, frozen=True):
@@ -22,7 +22,7 @@ class TransferSettings(msgspec.Struct, frozen=True):
 
     # The receiver reconnects after this much silence. It is also the initial connect timeout.
     silence_ms: int = 500
-    window_bytes: int = WINDOW_BYTES
+    window_bytes: int = INITIAL_WINDOW_BYTES
     frame_bytes: int = PAGES_BYTES_MAX  # the maximum size of the pages of one request
     write_back_ms: int = 30  # the delay before the write-back of verified pages starts
     # Pages are synced when either limit is reached, which bounds the data to request again after a power failure.

@@ -77,7 +77,7 @@ class SlotPool:
         conflicts = self.slots[is_in_use & ~(has_same_digest & self.durable)]
         if len(conflicts):
             raise InvalidTransferData(
-                f"{self.heap.path}: {len(conflicts)} slots, the first {conflicts[0]}, are in use for other pages"
+                f"{self.heap.path}: {len(conflicts)} slots are in use for other pages (the first is {conflicts[0]})"
             )
 
     def retain(self) -> None:

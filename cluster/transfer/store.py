@@ -41,7 +41,7 @@ from lastgood_server.cluster.transfer.leaf_entries import (
 from lastgood_server.cluster.transfer.local_pages import LocalState
 from lastgood_server.cluster.transfer.loop_calls import OnLoop
 from lastgood_server.cluster.transfer.manifest import (
-    UNDO,
+    UNDO_CHUNK,
     Manifest,
     chunk_digest,
     chunk_rows,
@@ -151,7 +151,9 @@ class TransferStore:
             try:
                 self._load_record(record)
             except (ValueError, LookupError) as error:
-                raise InvalidTransferData(f"a {record.kind.name} record at {record.offset}: {error}") from error
+                raise InvalidTransferData(
+                    f"invalid {record.kind.name} record at offset {record.offset}: {error}"
+                ) from error
         for pool in self._pools.values():
             pool.check_slots_unused()
 
@@ -183,7 +185,7 @@ class TransferStore:
         pool = self._pools[page_size]
         for start, stop in np.frombuffer(record.payload, SPAN, offset=PAGE_SIZE_BYTES).tolist():
             if not start < stop <= len(pool):
-                raise InvalidTransferData(f"pages {start} to {stop} of {len(pool)} planned ones")
+                raise InvalidTransferData(f"the span from {start} to {stop} is invalid for {len(pool)} planned pages")
             if record.kind is ProgressRecord.DURABLE:
                 pool.verified[start:stop] = True
                 pool.durable[start:stop] = True
@@ -316,7 +318,7 @@ class TransferStore:
             self._round = Round(manifest, local, self._leaves, self._frame_bytes)
             requests = self._round.compare(self._chunks)
             missing_chunks = manifest.chunks[self._round.wanted_chunks]
-            self._undo_missing_bytes = int(missing_chunks["raw_bytes"][missing_chunks["purpose"] == UNDO].sum())
+            self._undo_missing_bytes = int(missing_chunks["raw_bytes"][missing_chunks["purpose"] == UNDO_CHUNK].sum())
             self._pages_missing_bytes = 0
         self._check_disk_space(manifest, int(missing_chunks["raw_bytes"].sum()))
         with self._lock:
@@ -487,7 +489,7 @@ class TransferStore:
                 invalid_positions.append(position)
             else:
                 valid_chunks[digest] = chunk
-                if purpose == UNDO:
+                if purpose == UNDO_CHUNK:
                     undo_bytes += len(chunk)
         with self._lock:
             offsets = self._progress.append_all(ProgressRecord.CHUNK, map(b"".join, valid_chunks.items()))
@@ -550,7 +552,7 @@ class TransferStore:
             self._lost_ordinals[pool.heap.page_size] = ordinals
             self._durable_indexes.pop(pool.heap.page_size, None)
 
-    def report_lost(self) -> int:
+    def report_lost_pages(self) -> int:
         """Rereads the lost pages, so that the heaps report them as corrupt, and returns their number.
 
         It is called once page tables refer to them.

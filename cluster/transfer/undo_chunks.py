@@ -20,7 +20,7 @@ from typing import Final, NamedTuple, TypeVar
 import numpy as np
 
 from lastgood_server.cluster.transfer.manifest import CHUNK_BYTES
-from lastgood_server.cluster.transfer.row_blocks import NO_SPACE, UNDO_BYTES_MAX, EncodedBlocks
+from lastgood_server.cluster.transfer.row_blocks import ROW_BLOCK_UID, UNDO_BYTES_MAX, EncodedBlocks
 from lastgood_server.cluster.transfer.undo_reader import (
     PieceRange,
     ReadPieces,
@@ -42,7 +42,7 @@ RECORDS_PER_GROUP: Final = 64
 class ChunkLocation(NamedTuple):
     """Locates a chunk: it is `nbytes` from offset `start` of a space's concatenated records in a half-open LVC range.
 
-    If `uid` is NO_SPACE, the range refers to positions among the records of the row blocks instead.
+    If `uid` is ROW_BLOCK_UID, the range refers to positions among the records of the row blocks instead.
     """
 
     uid: int
@@ -84,7 +84,7 @@ class _Chunker:
         self._buffer += record
         self._next_lvc = lvc + 1
         while len(self._buffer) >= CHUNK_BYTES:
-            yield self._cut(self._chunk_length())
+            yield self._take_chunk(self._chunk_length())
 
     def _chunk_length(self) -> int:
         """Returns the length of the next chunk. A page is split only if the chunk would otherwise be empty."""
@@ -97,9 +97,9 @@ class _Chunker:
     def flush(self) -> Iterator[UndoChunk]:
         """Yields any buffered bytes as a chunk."""
         if self._buffer:
-            yield self._cut(len(self._buffer))
+            yield self._take_chunk(len(self._buffer))
 
-    def _cut(self, nbytes: int) -> UndoChunk:
+    def _take_chunk(self, nbytes: int) -> UndoChunk:
         raw = bytes(self._buffer[:nbytes])
         del self._buffer[:nbytes]
         whole_page_offsets = [offset for offset in self._page_offsets if offset + self._page_size <= nbytes]
@@ -145,7 +145,7 @@ def block_chunks(frozen: FrozenState, blocks: EncodedBlocks, read: ReadPieces) -
 
     def build_chunk(stop: int) -> UndoChunk:
         raw = b"".join(pending_records)
-        return UndoChunk(raw, ChunkLocation(NO_SPACE, stop - len(pending_records), stop, 0, len(raw)), 0, [])
+        return UndoChunk(raw, ChunkLocation(ROW_BLOCK_UID, stop - len(pending_records), stop, 0, len(raw)), 0, [])
 
     records = read_records(frozen, _locate_block_records(locations, 0, len(locations)), read)
     for stop, ((_, _, record), ends_chunk) in enumerate(zip(records, blocks.ends_chunk.tolist(), strict=True), 1):
@@ -161,7 +161,7 @@ def block_chunks(frozen: FrozenState, blocks: EncodedBlocks, read: ReadPieces) -
 def _locate_block_records(locations: np.ndarray, first: int, stop: int) -> Iterator[RecordLocation]:
     for start in range(first, stop, 4096):  # A list of all locations would need ten times the array's memory.
         for position, location in enumerate(locations[start : min(stop, start + 4096)].tolist(), start):
-            yield RecordLocation(NO_SPACE, position, *location)
+            yield RecordLocation(ROW_BLOCK_UID, position, *location)
 
 
 def read_chunks(
@@ -180,7 +180,7 @@ def _piece_ranges_of(
     frozen: FrozenState, location: ChunkLocation, block_records: np.ndarray | None
 ) -> list[PieceRange]:
     """Returns the ranges of the undo log that form a chunk. Adjacent ranges are merged."""
-    if location.uid == NO_SPACE and block_records is not None:
+    if location.uid == ROW_BLOCK_UID and block_records is not None:
         records = _locate_block_records(block_records, location.first_lvc, location.stop_lvc)
     else:
         records = locate_records(frozen, location.uid, location.first_lvc, location.stop_lvc)

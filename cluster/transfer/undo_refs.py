@@ -50,13 +50,13 @@ def decode_refs(body: memoryview, chunk_sizes: list[int], find_pages: FindPages)
         length, page_shift, reserved, page_count = REFS_HEADER.unpack_from(body, offset)
         offset += REFS_HEADER.size
         if page_shift not in PAGE_SHIFTS or reserved or length > len(body) - offset:
-            raise InvalidTransferData(f"{page_count} references of {length} bytes")
+            raise InvalidTransferData(f"invalid header for {page_count} page references in {length} bytes")
         chunks.append(
             _restore_chunk(body[offset : offset + length], chunk_bytes, 1 << page_shift, page_count, find_pages)
         )
         offset += length
     if offset != len(body):
-        raise InvalidTransferData(f"{len(body) - offset} bytes after the last reference")
+        raise InvalidTransferData(f"{len(body) - offset} unexpected bytes follow the last reference")
     return chunks
 
 
@@ -67,12 +67,14 @@ def _restore_chunk(
     literals_start = page_count * (4 + DIGEST_BYTES)
     literal_bytes = len(body) - literals_start
     if literal_bytes < 0 or literal_bytes + page_count * page_size != chunk_bytes:
-        raise InvalidTransferData(f"{page_count} references and {literal_bytes} bytes for a chunk of {chunk_bytes}")
+        raise InvalidTransferData(
+            f"{page_count} pages and {literal_bytes} literal bytes do not form a chunk of {chunk_bytes} bytes"
+        )
     offsets = np.frombuffer(body, "<u4", page_count).astype(np.int64)
     if page_count:
         pages_overlap = (np.diff(offsets) < page_size).any()
         if pages_overlap or offsets[-1] + page_size > chunk_bytes:
-            raise InvalidTransferData("references out of order")
+            raise InvalidTransferData("the page references overlap or exceed the chunk")
     digests = np.frombuffer(body, np.uint8, page_count * DIGEST_BYTES, 4 * page_count).reshape(page_count, DIGEST_BYTES)
     pages = find_pages(page_size, digests) if page_count else []
     if pages is None:

@@ -22,7 +22,7 @@ from lastgood_server.cluster.transfer.rate_limit import TokenBucket
 from lastgood_server.cluster.transfer.registry import TransferRegistry
 from lastgood_server.cluster.transfer.server import TransferServer
 from lastgood_server.cluster.transfer.settings import PeerAddress, TransferContext, TransferSettings
-from lastgood_server.cluster.transfer.source import Chunks, PinnedCheckpoint, Unavailable
+from lastgood_server.cluster.transfer.source import CheckpointChunks, PinnedCheckpoint, Unavailable
 from lastgood_server.cluster.transfer.store import TransferStore
 from lastgood_server.cluster.transfer.undo_chunks import ChunkLocation, UndoChunk
 from lastgood_server.node.pages.digest import page_digest
@@ -48,7 +48,7 @@ class Source:
         self.heap = self.heaps.get(page_size)
         self.leaves = {}  # leaf_no -> Leaf
         self.held = None
-        self.chosen = self.steps = 0
+        self.chosen = self.progress_count = 0
 
     def fill(self, leaf_count, pages=256, version=1):
         for leaf_no in range(leaf_count):
@@ -73,7 +73,7 @@ class Source:
     def publish(self, index=10, meta=b"state", undo=b""):
         leaves = [self.leaves[no] for no in sorted(self.leaves)]
         rows = [leaf_row(leaf, 1, no)[0] for no, leaf in sorted(self.leaves.items())]
-        chunks = Chunks(lambda places: [undo[place.start : place.start + place.nbytes] for place in places])
+        chunks = CheckpointChunks(lambda places: [undo[place.start : place.start + place.nbytes] for place in places])
         chunks.add_meta(meta)
         for at in range(0, len(undo), CHUNK_BYTES):
             raw = undo[at : at + CHUNK_BYTES]

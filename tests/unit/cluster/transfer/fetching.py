@@ -5,5 +5,5 @@ from __future__ import annotations
 
 def fetch(node, client):
     manifest = client.run()
-    client.tracked.finish("done")
+    client.list_entry.finish("done")
     return node.image(manifest)

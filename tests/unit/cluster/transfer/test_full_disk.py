@@ -45,7 +45,7 @@ def fetcher_of(node, attempts):
     """A fetcher whose transfers do what `attempts` say, one after the other."""
     fetcher = Fetcher.__new__(Fetcher)
     fetcher._store, fetcher._on_loop, fetcher._stopping = node.store, node.on_loop, threading.Event()
-    fetcher.tracked, fetcher._new_id = None, lambda: "t"
+    fetcher.list_entry, fetcher._new_id = None, lambda: "t"
     fetcher._context = TransferContext("c", "me", TokenBucket(0, float), float)
     fetcher._registry = TransferRegistry(now=float, wall_ms=lambda: 0, emit=lambda kind, facts: None)
     fetcher._receive = lambda want, source, avoid, name: next(attempts)()[0]

@@ -360,7 +360,7 @@ async def test_transfer_on_a_full_disk_releases_the_checkpoint_and_fetches_a_new
     receiver.fetcher._disk = Tight(receiver.node.disk, [1 << 20])
     task = asyncio.create_task(receiver.install(sender, 2))
     await until(lambda: [row.state for row in sender.registry.rows()] == ["waiting"])
-    await until(lambda: sender.source._last_checkpoint.checkpoint() is None and receiver.fetcher.tracked.is_stuck)
+    await until(lambda: sender.source._last_checkpoint.checkpoint() is None and receiver.fetcher.list_entry.is_stuck)
     assert "no room" in receiver.registry.rows()[0].reason
     assert receiver.node.heaps.get(4096).slots * 4096 <= 1 << 20  # a heap would never give it back
     first.apply(DeleteSpaceOp("large"), now_ms=3)

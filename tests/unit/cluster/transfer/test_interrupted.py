@@ -8,7 +8,7 @@ import time
 
 import pytest
 
-from lastgood_server.cluster.transfer.manifest import META
+from lastgood_server.cluster.transfer.manifest import METADATA_CHUNK
 from lastgood_server.cluster.transfer.settings import TransferSettings
 from lastgood_server.cluster.transfer.wire import TransferSocket
 from tests.tiers import slow_after
@@ -89,7 +89,7 @@ def test_corruption_in_any_frame_is_detected_and_retried(world):
         settings = TransferSettings()  # a length that was damaged is found out by silence
         image = fetch(node, node.client([proxy.address], world.base_of(held), transfer=f"t{flip}", settings=settings))
         assert image == world.image_of(source)
-        assert next(node.store.chunks(META)) == source.held.chunks.read([0])[0]
+        assert next(node.store.chunks(METADATA_CHUNK)) == source.held.chunks.read([0])[0]
         assert len(proxy.passed) >= 2, f"byte {flip} was damaged and believed"
         node.heaps.close()
 
@@ -157,7 +157,7 @@ def test_resuming_with_a_newer_checkpoint_keeps_the_received_data(world):
     manifest = client.run()
     assert manifest.index == 50
     assert node.image(manifest) == world.image_of(source)
-    assert client.tracked.row.resent_bytes <= MIB
+    assert client.list_entry.row.resent_bytes <= MIB
     assert proxy.passed[1] <= 24 * MIB - 12 * MIB + 3 * MIB
 
 
@@ -192,7 +192,7 @@ def test_progress_never_decreases_across_interruptions_and_checkpoints(world):
 
     def sample():
         while not ended.is_set():
-            seen.append((client.tracked.status().done_bytes, client.tracked.status().total_bytes))
+            seen.append((client.list_entry.status().done_bytes, client.list_entry.status().total_bytes))
             time.sleep(0.001)
 
     watch = threading.Thread(target=sample)

@@ -11,7 +11,7 @@ import pytest
 from lastgood_server.cluster.transfer.frames import FRAME_BYTES, PAGES_BYTES_MAX, FrameKind, PageCodec
 from lastgood_server.cluster.transfer.peer_link import WINDOW_BYTES_MAX, LinkRate, PeerLink
 from lastgood_server.cluster.transfer.receiver import FetchRequest
-from lastgood_server.cluster.transfer.settings import WINDOW_BYTES
+from lastgood_server.cluster.transfer.settings import INITIAL_WINDOW_BYTES
 from lastgood_server.cluster.transfer.tcp import MIN_RTT_US, _tcp_info, acknowledged_bytes, prefer_bbr
 
 FRAME = 256 * 1024
@@ -45,14 +45,14 @@ def test_window_grows_with_latency_and_request_size_with_throughput():
     link = PeerLink("n1")
     link.frame_bytes_max = PAGES_BYTES_MAX
     carry(link, 200, bytes_per_s=MB)
-    assert (link.window_bytes(WINDOW_BYTES), link.request_bytes) == (WINDOW_BYTES, FRAME_BYTES)
+    assert (link.window_bytes(INITIAL_WINDOW_BYTES), link.request_bytes) == (INITIAL_WINDOW_BYTES, FRAME_BYTES)
     link.reset()
     link.rtt_ms = 100.0
     carry(link, 200, bytes_per_s=50 * MB)
-    assert 5 * MB < link.window_bytes(WINDOW_BYTES) < 8 * MB
+    assert 5 * MB < link.window_bytes(INITIAL_WINDOW_BYTES) < 8 * MB
     link.reset()
     carry(link, 2_000, bytes_per_s=1000 * MB)
-    assert (link.window_bytes(WINDOW_BYTES), link.request_bytes) == (WINDOW_BYTES_MAX, PAGES_BYTES_MAX)
+    assert (link.window_bytes(INITIAL_WINDOW_BYTES), link.request_bytes) == (WINDOW_BYTES_MAX, PAGES_BYTES_MAX)
 
 
 @pytest.mark.parametrize("window", [1, 4])

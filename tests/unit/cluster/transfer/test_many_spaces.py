@@ -195,7 +195,7 @@ def test_receiver_waits_only_while_the_sender_reports_progress(monkeypatch):
 def test_progress_counter_increases_while_a_checkpoint_is_built(tmp_path, monkeypatch):
     """With each part of the freeze, each leaf and each call for undo records."""
     here, seen = filled(tmp_path / "n"), []
-    source = source_of(here, lambda work: seen.append(source.steps) or work(), tmp_path)
+    source = source_of(here, lambda work: seen.append(source.progress_count) or work(), tmp_path)
     monkeypatch.setattr(lastgood_server.node.state.freeze_ahead, "SPACES_AHEAD", PART)
     source.choose(1)
     assert len(set(seen)) == len(seen) >= SPACES // PART and seen[-1] > SPACES

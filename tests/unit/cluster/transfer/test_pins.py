@@ -8,7 +8,13 @@ import pytest
 
 from lastgood_server.cluster.threads import REAL_THREADS
 from lastgood_server.cluster.transfer.frames import TransferHello
-from lastgood_server.cluster.transfer.pins import BUSY_STALL_S, DISK_FULL_HOLD_S, LINGER_S, STALL_S, CheckpointPins
+from lastgood_server.cluster.transfer.pins import (
+    BUSY_STALL_S,
+    DISK_FULL_HOLD_S,
+    RECONNECT_TIMEOUT_S,
+    STALL_S,
+    CheckpointPins,
+)
 from lastgood_server.cluster.transfer.source import StateSource
 from lastgood_server.node.log.commands import CreateSpaceOp, Tx
 from tests.unit.cluster.transfer.nodes import new_registry
@@ -67,10 +73,13 @@ def test_checkpoint_is_released_without_progress(sender, pings, seconds):
     assert state() is not None and sender.pins.receivers() == {"n2"}
     sender.wait(1)
     assert state() is None and wire.closed and not sender.node.storage.undo.held_segments
-    assert (kept.tracked.row.state, kept.tracked.row.reason) == ("waiting", f"no progress for {seconds + 1:.0f} s")
+    assert (kept.list_entry.row.state, kept.list_entry.row.reason) == (
+        "waiting",
+        f"no progress for {seconds + 1:.0f} s",
+    )
     sender.pins.disconnect(kept, wire, "closed")
-    sender.wait(LINGER_S + 1)
-    assert kept.tracked.row.state == "failed"
+    sender.wait(RECONNECT_TIMEOUT_S + 1)
+    assert kept.list_entry.row.state == "failed"
 
 
 def test_full_disk_releases_outdated_checkpoints_after_increasing_delays(sender):

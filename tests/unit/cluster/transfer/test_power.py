@@ -10,7 +10,7 @@ import pytest
 
 from lastgood_server.chaos.scenarios.transfer import POWER_RATE, UNSYNCED_BYTES_MAX
 from lastgood_server.chaos.sim.disk import PowerCut, SimDisk, SimFile
-from lastgood_server.cluster.transfer.manifest import META
+from lastgood_server.cluster.transfer.manifest import METADATA_CHUNK
 from lastgood_server.cluster.transfer.settings import TransferSettings
 from tests.tiers import slow_except
 from tests.unit.cluster.transfer.durable_receiver import Receiver
@@ -47,7 +47,7 @@ def test_power_cut_during_progress_file_rewrite_loses_no_durable_page(held, worl
     again.run(newer)
     assert again.image(newer.manifest) == world.image_of(source)
     assert len(again.asked) <= 7, "a durable page was asked for twice"
-    assert next(again.store.chunks(META)) == b"n" * 3000
+    assert next(again.store.chunks(METADATA_CHUNK)) == b"n" * 3000
 
 
 def test_pages_are_rewritten_after_a_failed_sync(held, world):
@@ -100,7 +100,7 @@ def test_transfer_resumes_after_a_power_cut_at_any_disk_operation(held, world, p
         again = Receiver(disk, world)
         again.run(checkpoint)
         assert again.image(checkpoint.manifest) == image
-        assert next(again.store.chunks(META)) == b"m" * 3000
+        assert next(again.store.chunks(METADATA_CHUNK)) == b"m" * 3000
         assert len(again.asked) <= total - durable, "a durable page was asked for twice"
         saved += total - len(again.asked)
     assert saved > 0

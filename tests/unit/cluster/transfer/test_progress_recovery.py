@@ -14,7 +14,7 @@ import pytest
 from lastgood_server.chaos.sim.disk import SimDisk
 from lastgood_server.cluster.transfer.digest_index import NO_SLOT
 from lastgood_server.cluster.transfer.frames import InvalidTransferData
-from lastgood_server.cluster.transfer.manifest import META
+from lastgood_server.cluster.transfer.manifest import METADATA_CHUNK
 from lastgood_server.cluster.transfer.progress_file import (
     FILE_NAME,
     ProgressFile,
@@ -173,7 +173,7 @@ def test_transfer_completes_despite_a_corrupt_progress_file(seed, kind, checkpoi
     in_use(receiver.heaps, [receiver.heaps.get(PAGE).slots - 1], b"u" * PAGE)
     receiver.run(checkpoint)
     receiver.image(checkpoint.manifest)  # reads every page
-    assert next(receiver.store.chunks(META)) == b"m" * 3000
+    assert next(receiver.store.chunks(METADATA_CHUNK)) == b"m" * 3000
 
 
 @pytest.mark.parametrize("what", ["older", "swapped"])
@@ -205,7 +205,7 @@ def test_corrupt_stored_chunk_is_requested_again(checkpoint, world):
     offset, _ = next(iter(receiver.store._chunks.values()))
     disk.flip(PATH, offset + 7)
     with pytest.raises(InvalidTransferData, match="does not read back"):
-        next(receiver.store.chunks(META))
+        next(receiver.store.chunks(METADATA_CHUNK))
     asks = receiver.store.compare(checkpoint.manifest, receiver.local)
     assert len(asks) == 1, "that chunk and nothing else"
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from lastgood_server.cluster.transfer import row_blocks, state_wire
-from lastgood_server.cluster.transfer.manifest import UNDO
+from lastgood_server.cluster.transfer.manifest import UNDO_CHUNK
 from lastgood_server.cluster.transfer.row_blocks import BlockWire
 from lastgood_server.cluster.transfer.source import StateSource
 from lastgood_server.node.log.commands import (
@@ -125,7 +125,7 @@ def test_newer_state_has_nearly_the_same_undo_chunks(tmp_path):
 
     def undo_chunks():
         chunks = checkpoint_of(node).manifest.chunks
-        return {(row["digest"].tobytes(), int(row["raw_bytes"])) for row in chunks[chunks["purpose"] == UNDO]}
+        return {(row["digest"].tobytes(), int(row["raw_bytes"])) for row in chunks[chunks["purpose"] == UNDO_CHUNK]}
 
     before = undo_chunks()
     save(node, rng, rng.sample(range(1_500), 300))

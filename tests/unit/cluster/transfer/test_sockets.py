@@ -6,7 +6,7 @@ import threading
 
 import pytest
 
-from lastgood_server.cluster.transfer.manifest import META, UNDO
+from lastgood_server.cluster.transfer.manifest import METADATA_CHUNK, UNDO_CHUNK
 from tests.unit.cluster.transfer.fetching import fetch
 
 
@@ -17,7 +17,7 @@ def test_empty_node_receives_all_pages_and_chunks(world):
     node = world.node().open()
     client = node.client([server.address], world.base_of(held))
     assert fetch(node, client) == world.image_of(source)
-    assert b"".join([*node.store.chunks(META), *node.store.chunks(UNDO)]) == b"m" * 700_000 + b"u" * 10
+    assert b"".join([*node.store.chunks(METADATA_CHUNK), *node.store.chunks(UNDO_CHUNK)]) == b"m" * 700_000 + b"u" * 10
     (row,) = node.registry.rows()
     assert (row.state, row.done_bytes, row.resent_bytes, row.resumes) == ("done", row.total_bytes, 0, 0)
     assert row.total_bytes == 5 * 256 * 4096 + 10  # of undo records
@@ -35,7 +35,7 @@ def test_total_size_is_shown_only_after_planning(world):
 
     def look():
         client._report_progress()
-        shown.extend((row.done_bytes, row.total_bytes) for row in (client.tracked.row, *server.registry.rows()))
+        shown.extend((row.done_bytes, row.total_bytes) for row in (client.list_entry.row, *server.registry.rows()))
         return plan()
 
     node.store.plan = look

@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 from lastgood_server.cluster.transfer.loop_calls import LoopCalls
-from lastgood_server.cluster.transfer.manifest import UNDO, encode_manifest
+from lastgood_server.cluster.transfer.manifest import UNDO_CHUNK, encode_manifest
 from lastgood_server.cluster.transfer.source import StateSource, Unavailable
 from lastgood_server.node.log.commands import CreateSpaceOp, Tx
 from tests.unit.cluster.transfer.nodes import WIDE, Receiver, Sender
@@ -71,7 +71,7 @@ def test_checkpoint_retains_its_undo_records_but_not_later_ones(here: DurableNod
         write_on()
         sizes.append(undo.bytes_allocated)
     assert max(sizes[3:]) <= max(sizes[:3])
-    numbers = np.flatnonzero(held.manifest.chunks["purpose"] == UNDO).tolist()
+    numbers = np.flatnonzero(held.manifest.chunks["purpose"] == UNDO_CHUNK).tolist()
     assert numbers and sum(map(len, held.chunks.read(numbers))) > 8_000
     held.undo_hold = None
     here.checkpointer.drop_undo()

@@ -10,7 +10,7 @@ import pytest
 
 from lastgood_server.cluster.consensus.seams import Base
 from lastgood_server.cluster.transfer import wire
-from lastgood_server.cluster.transfer.client import PING_S, TransferStopped
+from lastgood_server.cluster.transfer.client import PING_INTERVAL_S, TransferStopped
 from lastgood_server.cluster.transfer.wire import PeerSilent
 from lastgood_server.tools.probe import wait_until
 
@@ -62,7 +62,7 @@ def test_connect_timeout_doubles_after_it_expires(world, monkeypatch):
 
     def dial(*_, connect_ms, **__):
         tried.append(connect_ms)
-        shown.append((client.tracked.row.state, client.tracked.row.reason))
+        shown.append((client.list_entry.row.state, client.list_entry.row.reason))
         if len(tried) == 5:
             client.closed.set()
         raise TimeoutError("timed out")
@@ -97,7 +97,7 @@ def test_receiver_pings_and_shows_its_activity_during_a_long_comparison(world):
     shown = []
 
     def slowly(manifest):
-        clock[0] += PING_S
+        clock[0] += PING_INTERVAL_S
         (kept,) = server.pins._transfers.values()
         assert wait_until(lambda: kept.pinged_at > 0, timeout_s=GIVE_UP_S)
         shown.extend(row.reason for row in node.registry.rows())

@@ -103,7 +103,7 @@ def test_node_id_that_differs_from_the_certificate_is_rejected(world, pki, serve
 
 def test_silent_connections_do_not_lock_out_members(world, pki, served, monkeypatch):
     """64 silent connections were enough to keep installs away for as long as somebody held them."""
-    monkeypatch.setattr("lastgood_server.cluster.transfer.server.HELLO_S", 0.05)
+    monkeypatch.setattr("lastgood_server.cluster.transfer.server.HELLO_GRACE_S", 0.05)
     monkeypatch.setattr("lastgood_server.cluster.transfer.server.HANDSHAKE_MS", 60_000)
     source, held, server = served
     with ExitStack() as silent:
