@@ -8,20 +8,20 @@ from __future__ import annotations
 
 from time import perf_counter
 
-from lastgood_server.cluster.sandbox.judges import Criteria, OlderVersionJudge
+from lastgood_server.cluster.sandbox.judges import OlderVersionJudge, RollbackCriteria
 from lastgood_server.cluster.sandbox.tasks import Job
 from lastgood_server.cluster.sandbox.where import Binding
 from lastgood_server.node.archive.step import SearchStep
 
 
-class Search:
+class LastGoodSearch:
     """Examines the steps of a job until each bad group of members has a good version, or the time is up.
 
     Every version is judged, because a value can be good between two bad versions. The constructor runs the search, and
     the attributes hold its results.
     """
 
-    def __init__(self, job: Job, criteria: Criteria, bad_bindings: list[Binding], until_s: float) -> None:
+    def __init__(self, job: Job, criteria: RollbackCriteria, bad_bindings: list[Binding], deadline_s: float) -> None:
         self.good_contents: dict[Binding, bytes] = {}  # the newest good content of each group
         self.source_steps: list[int] = []  # indexes of the steps that lead to these contents
         self.good_groups_by_lvc: dict[int, list[int]] = {}  # as positions in the list of bad groups
@@ -29,9 +29,9 @@ class Search:
         # The contents before and after each earlier partial rollback that spans one of the good versions.
         self.spanning_rollbacks: list[tuple[bytes, bytes]] = []
         self.waypoints: dict[int, bytes] = {}  # by step: the contents that a continuation of this search needs
-        self._run(job, criteria, bad_bindings, until_s)
+        self._run(job, criteria, bad_bindings, deadline_s)
 
-    def _run(self, job: Job, criteria: Criteria, bad_bindings: list[Binding], until_s: float) -> None:
+    def _run(self, job: Job, criteria: RollbackCriteria, bad_bindings: list[Binding], deadline_s: float) -> None:
         judge = OlderVersionJudge(criteria, job.content, bad_bindings)
         pending_groups = criteria.group_verdicts(dict.fromkeys(bad_bindings, True))
         groups = list(pending_groups)
@@ -41,7 +41,7 @@ class Search:
         last_index = -1
         last_content = job.content
         for index, (step, content) in enumerate(zip(job.steps, job.older_contents(), strict=True)):
-            if index > job.examined_count and perf_counter() > until_s:
+            if index > job.examined_count and perf_counter() > deadline_s:
                 self.paused_at = index
                 break
             while rollbacks_ahead and rollbacks_ahead[-1][0] > step.lvc:
@@ -77,7 +77,7 @@ class Search:
         self.waypoints.pop(-1, None)  # -1 stands for the current content, which needs no step
 
 
-def trail_to(job: Job, waypoints: dict[int, bytes]) -> list[SearchStep]:
+def condense_steps(job: Job, waypoints: dict[int, bytes]) -> list[SearchStep]:
     """Returns one step for each waypoint, which replaces all steps of the job since the previous waypoint."""
     trail = []
     newer = job.content
