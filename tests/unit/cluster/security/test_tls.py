@@ -277,7 +277,7 @@ def test_changed_files_are_reloaded_once_they_are_stable(pki: Path, tmp_path: Pa
     security.on_tokens_changed = told.append
 
     def poll() -> tuple[int, int]:
-        for what, watched in security._watched.items():
+        for what, watched in security._watched_files.items():
             security._report_reload(what, watched, watched.poll(), metrics)
         return metrics.counters["security_reloads"], metrics.counters["security_reloads_refused"]
 
@@ -305,7 +305,7 @@ def test_refused_files_are_retried_without_a_change_and_reported_once(pki: Path,
     security = NodeSecurity(NodeConfig(id="n1", data="/d", tls_cert=names.cert, tls_key=names.key, tls_ca=names.ca))
 
     def outcomes() -> list[bool]:
-        results = [security._watched["certificates"].poll() for _ in range(3 * POLLS_PER_RETRY)]
+        results = [security._watched_files["certificates"].poll() for _ in range(3 * POLLS_PER_RETRY)]
         return [result for result in results if result is not None]
 
     def deny(*args, **options) -> None:
