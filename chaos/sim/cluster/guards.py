@@ -109,9 +109,9 @@ def terms(patches: Patches) -> None:
             on_success(self, peer, connection_id, message)
 
     def keep_deferred_acks(self: ReplicationFlow) -> None:
-        deferred = self._deferred
+        deferred = self._deferred_acks
         on_new_term(self)
-        self._deferred = deferred
+        self._deferred_acks = deferred
 
     patches.set(ReplicationFlow, "on_ack", accept_any_term)
     patches.set(ReplicationFlow, "_on_success", ignore_acks_beyond_log)
@@ -159,7 +159,7 @@ def prevote(patches: Patches) -> None:
     may_campaign = PreVote.may_campaign
 
     def assume_all_granted(self: PreVote) -> bool:
-        self._granted = set(self._membership.voters)
+        self._prevotes_received = set(self._membership.voters)
         return may_campaign(self)
 
     patches.set(PreVote, "may_campaign", assume_all_granted)
@@ -190,7 +190,7 @@ def change_gate(patches: Patches) -> None:
             return leader_refusal(self)
 
     patches.set(MembershipChanger, "_leader_refusal", assume_committed_in_term)
-    patches.set(MembershipChanger, "_is_settled", lambda self: not self._proposing)
+    patches.set(MembershipChanger, "_is_ready_for_change", lambda self: not self._proposing)
 
 
 def configuration_on_append(patches: Patches) -> None:
