@@ -147,7 +147,7 @@ def _show_cluster(client: Client, cluster: lastgood.ClusterStatus, **json_fields
 
 def _print_overview(out: Output, cluster: lastgood.ClusterStatus, warnings: list[str]) -> None:
     """Prints what follows the verdict on a terminal."""
-    rows = [_node_row(node) | {"state": node_state(node), "lag_entries": _known_lag(node)} for node in cluster.nodes]
+    rows = [_node_row(node) | {"state": node_state(node)} for node in cluster.nodes]
     out.show(rows, "node=id role state free lag=lag_entries version history")
     if cluster.identity:
         out.paragraph(f"Cluster {cluster.cluster_id} is at feature level {cluster.cluster_version}.")
@@ -160,11 +160,6 @@ def _print_overview(out: Output, cluster: lastgood.ClusterStatus, warnings: list
             previous_retention = retention
     for warning in warnings:
         out.paragraph(f"Warning: {warning}")
-
-
-def _known_lag(node: lastgood.NodeStatus) -> int | None:
-    """A new leader assumes a match index of 0 until a member responds, and so reports its whole log as the lag."""
-    return None if node.reachable is False and not node.match_index else node.lag_entries
 
 
 def _print_fleet_overview(

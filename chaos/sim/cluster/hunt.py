@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import argparse
 import multiprocessing
+import re
 import sys
 from statistics import median_low
 from typing import Final, NamedTuple
@@ -18,6 +19,9 @@ from lastgood_server.chaos.sim.cluster.seeds import pin_hashes
 TABLE_HEADER: Final = """\
 | plant | layer | from {} | least, median, most | found as |
 | --- | --- | --- | --- | --- |"""
+# A plant that uses an outdated name or signature raises one of these. The location does not identify the plant, because
+# a call with the wrong arguments fails in the product's code.
+OUTDATED_PLANT_ERROR: Final = re.compile(r"\b(?:TypeError|AttributeError|NameError)\b")
 
 
 class PlantSearch(NamedTuple):
@@ -34,8 +38,9 @@ def search_for_plant(search: PlantSearch) -> tuple[int | None, str]:
         verdict = run_job(ClusterJob(search.first_seed + count - 1, PLANTS[search.plant].nodes, search.plant))
         if verdict.violations:
             _, rule, text = verdict.violations[0]
-            # A plant that no longer matches the product can crash the simulator, which is not a detection.
-            return (None, f"broken: {text}") if rule == SIMULATOR_ERROR else (count, rule)
+            # A plant that no longer matches the product can crash the simulator or a node. Neither is a detection.
+            is_broken = rule == SIMULATOR_ERROR or OUTDATED_PLANT_ERROR.search(text) is not None
+            return (None, f"broken: {text}") if is_broken else (count, rule)
     return None, ""
 
 

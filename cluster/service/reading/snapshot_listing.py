@@ -12,7 +12,7 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from lastgood.answers import Snapshot, SnapshotPage
-from lastgood.api.snapshots import ListAllSnapshots, cursor_position
+from lastgood.api.snapshots import ListAllSnapshots, ListSnapshots, cursor_position
 from lastgood_server.cluster.answer import Answer, Reply
 from lastgood_server.cluster.service.pace import ListingQueue
 from lastgood_server.cluster.service.reading.barrier import Barrier
@@ -97,10 +97,14 @@ class SnapshotListings:
         return rows, cursor if has_more else None
 
 
-def _matches(args: ListAllSnapshots, position: tuple[str, int], name: str, info: SnapshotInfo) -> bool:
+def matches_filters(args: ListAllSnapshots | ListSnapshots, info: SnapshotInfo) -> bool:
     has_label = args.label is None or args.label.removeprefix("@") == info.label
+    return has_label and args.kind in (None, info.kind)
+
+
+def _matches(args: ListAllSnapshots, position: tuple[str, int], name: str, info: SnapshotInfo) -> bool:
     is_after_cursor = (name, -info.id) > position  # the snapshots of a space are listed newest first
-    return has_label and args.kind in (None, info.kind) and is_after_cursor
+    return matches_filters(args, info) and is_after_cursor
 
 
 def _merge(rows: list[ListedSnapshot], hashed: list[Snapshot]) -> list[Snapshot]:

@@ -112,6 +112,7 @@ def test_json_is_accepted(tmp_path: Path) -> None:
         ("spaces: &a\n  a: *a\n", 1, ""),
         ("backups:\n  b:\n    to: /srv\n", 2, "backups.b: Object missing required field `every`"),
         ("backups:\n  b:\n    to: /srv\n    every: 1h\n", 2, "backups.b: specify spaces or a prefix"),
+        ("backups:\n  b: {to: /srv, every: often, prefix: a}\n", 2, "backups.b.every: Expected a duration"),
         ("backups:\n  b: {to: srv, every: 1h,\n    prefix: a}\n", 2, "backups.b.to: expected /an/absolute/path"),
         ("backups:\n  b:\n    to: /srv\n    spaces:\n      - a\n      - a b\n", 6, "backups.b.spaces.1: "),
         (
