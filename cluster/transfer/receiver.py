@@ -116,6 +116,9 @@ class Receiver:
         self._missing_at_peer: list[FetchRequest] = []  # requests to send to the next peer
         self._members = members
         # For each peer that has lacked pages, the time and the value of `resumes` when it first did.
+        # It is kept across rounds: each change of peer can bring a new manifest, so a reset would let a page that is
+        # lost everywhere block the transfer forever. A later round may therefore give up on a page that another member
+        # has. Such a page is reported as corrupt after the transfer, and cluster/integrity/pages.py then fetches it.
         self._first_miss_by_peer: dict[str, tuple[float, int]] = {}
         self._verifying: dict[int, FetchRequest] = {}  # requests whose responses have arrived, by ID
         self._verifying_bytes = 0

@@ -252,12 +252,12 @@ def test_pages_missing_on_one_peer_are_requested_from_the_next():
     assert peer.receiver.resent_bytes == 0
 
 
-def lacks_a_page(shell, peer):
+def lacks_a_page(shell, peer, served_manifest=None):
     """`peer` is connected and lacks the only page. Returns the receiver's decision."""
     shell.connect(peer)
-    if shell.on(Receiver.got_manifest, manifest())[0][0] == "compare":
-        shell.on(Receiver.compared, 1, [])
-        shell.on(Receiver.planned, 1, [FetchRequest(FrameKind.GET_PAGES, 0, 1, 4096)])
+    if shell.on(Receiver.got_manifest, served_manifest or manifest())[0][0] == "compare":
+        shell.on(Receiver.compared, shell.receiver.round, [])
+        shell.on(Receiver.planned, shell.receiver.round, [FetchRequest(FrameKind.GET_PAGES, 0, 1, 4096)])
     ((_, request, ask, _),) = shell.said
     shell.on(Receiver.answered, request, 25)
     ((decision, *_),) = shell.on(Receiver.verified, request, 0, (), [ask])
@@ -269,6 +269,13 @@ def lacks_a_page(shell, peer):
 def test_page_is_lost_when_every_member_lacks_it():
     shell = Shell(members=lambda: ["p", "q"])
     assert [lacks_a_page(shell, peer) for peer in "ppqp"] == ["drop", "drop", "drop", "make_durable"]
+
+
+def test_transfer_with_a_lost_page_finishes_although_every_manifest_differs():
+    shell = Shell(members=lambda: ["p", "q"])
+    decisions = [lacks_a_page(shell, peer, manifest(index)) for index, peer in enumerate("pqp", start=1000)]
+    assert shell.receiver.round == 3
+    assert decisions == ["drop", "drop", "make_durable"]
 
 
 def test_page_is_lost_after_the_timeout_for_unreachable_members():

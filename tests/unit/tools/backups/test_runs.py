@@ -110,3 +110,13 @@ async def test_only_an_unrestored_earlier_cluster_of_the_same_name_counts_as_los
     spaces = [Origin(name, 1, at(created_hour).isoformat()) for name in existing]
     assert [run.cluster_key for run in moment.foreign_runs] == ["k9"]
     assert (runs.unrestored_predecessor(moment, "", spaces) is not None) == is_reported
+
+
+@pytest.mark.parametrize("other_spaces", [{}, {"lobby": "l2"}])
+async def test_wider_run_without_matching_spaces_is_not_selected(other_spaces: dict[str, str]) -> None:
+    repository = Repository(Memory({}, random.Random(1)))
+    await note(repository, "one", "", 2, other_spaces)
+    with pytest.raises(BackupNotFound, match="room-"):
+        await consistent(repository, "room-", None, ONE)
+    await note(repository, "one", None, 3, {"room-1": "r3"})
+    assert await consistent(repository, "room-", None, ONE) == {"room-1": "r3"}
