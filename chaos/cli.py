@@ -41,7 +41,7 @@ chaos.add_command(heal)
 def list_scenarios(as_json: bool) -> None:
     """List the scenarios and their requirements."""
     needs = {
-        name: [] if scenario.needs is None else sorted({"namespaces", *NETWORK_NEEDS, *scenario.needs})
+        name: [] if scenario.needs is None else sorted(NETWORK_NEEDS | scenario.needs)
         for name, scenario in SCENARIOS.items()
     }
     if as_json:

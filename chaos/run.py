@@ -40,7 +40,7 @@ PLANTED_COMMAND = (*NODE_COMMAND[:-1], "lastgood_server.chaos.planted")  # the n
 WARM_UP_S = 1.0
 COOL_DOWN_S = 1.0
 # Every run in namespaces needs these capabilities, because `NamespaceFabric` loads its nftables rules when it starts.
-NETWORK_NEEDS = frozenset({"cuts"})
+NETWORK_NEEDS = frozenset({"namespaces", "cuts"})
 WINDOWS_PER_REPLICA_COMPARISON = 3
 
 
@@ -218,9 +218,11 @@ async def _run_with_workload(context: _RunContext) -> None:
             await workload_task
             sampler_task.cancel()
             append_to_file(context.history_path, workload.history.ops, origin=timeline.started)
+        saved_op_count = len(workload.history.ops)
         with suppress(LocalClusterError):  # a node that is not ready is reported below, when it fails to respond
             await asyncio.to_thread(cluster.wait_ready, timeout_s=RECOVERY_S_MAX)
         unresponsive_nodes = await workload.read_everywhere(within_s=RECOVERY_S_MAX)
+        append_to_file(context.history_path, workload.history.ops[saved_op_count:], origin=timeline.started)
         report.findings.append(_responsiveness_finding(unresponsive_nodes, urls))
         drill.say("clients stopped; checking the history")
         await judge.check_piece(workload.history.ops)

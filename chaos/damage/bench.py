@@ -15,6 +15,7 @@ import time
 from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import partial
+from itertools import zip_longest
 from pathlib import Path
 from typing import Any, Final
 
@@ -113,10 +114,11 @@ class DamageBench:
                 continue  # the undo window is bounded, even on an undamaged node
             if status != 200:
                 raise CheckFailed(f"{node_id} answers {path} with {status}: {body[:300]!r}")
-            if body.ljust(len(expected), b"\0") != bytes(expected):
+            padded_body = body.ljust(len(expected), b"\0")
+            if padded_body != bytes(expected):
                 offset = next(
                     offset
-                    for offset, (actual_byte, expected_byte) in enumerate(zip(body, expected, strict=False))
+                    for offset, (actual_byte, expected_byte) in enumerate(zip_longest(padded_body, expected))
                     if actual_byte != expected_byte
                 )
                 raise CheckFailed(f"{node_id} returned wrong bytes for {path}, first at {offset}")
@@ -261,10 +263,7 @@ class DamageBench:
 
     def _start(self, node_id: str) -> str:
         """Starts the node. Returns `whole` if it becomes ready, or `refused`. Raises CheckFailed on timeout."""
-        try:
-            self.cluster.start([node_id])
-        except Exception:  # LocalClusterError: the node exited immediately, and its log has the reason
-            return "refused"
+        self.cluster.start([node_id])
         outcomes: list[str] = []
 
         def has_outcome() -> bool:

@@ -138,9 +138,10 @@ class Machines:
 
     def end_live_faults(self) -> None:
         """Ends all faults except power cuts and read-only disks, which require stopping the node."""
-        for node_id, disk in self._disks.items():
+        for node_id in self._data_directories:
             self.thaw(node_id)
             self._groups.free_cpu(node_id)
+        for node_id, disk in self._disks.items():
             if node_id not in self._broken_disks:
                 disk.remove_filler()
         for shim in self._shims.values():

@@ -166,6 +166,8 @@ def _fault_span(row: dict[str, Any], stop: float) -> TimeSpan:
 
 def _leader_spans(rows: list[dict[str, Any]], end: float) -> list[TimeSpan]:
     leader_changes = [row for row in rows if row["kind"] == "leader"]
+    if not leader_changes:
+        return []
     stops = [row["at"] for row in leader_changes[1:]] + [end]
     return [
         TimeSpan(row["at"], stop, row["leader"], detail=f"term {row['term']}")

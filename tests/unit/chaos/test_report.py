@@ -170,3 +170,10 @@ def test_isolated_node_is_drawn_once_and_is_not_ready(folder):
     page = render(run)
     assert "n2: no quorum, 1 to 3 s" in page and "n1: ready, 0 to 3 s" in page
     assert {"n1, term 2", "p50", "p99", "max"} <= set(re.findall(r">([^<]+)</text>", page))
+
+
+def test_run_without_a_leader_has_a_report(folder):
+    (folder / "timeline.jsonl").write_text(json.dumps(sample(1, n1=None)) + "\n")
+    run = read_run(folder)
+    assert run.leaders == []
+    assert "nemesis" in render(run)
