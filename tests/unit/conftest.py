@@ -1,7 +1,9 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 import time
+from collections.abc import Iterator
 from typing import Any, Final
 
 import pytest
@@ -31,6 +33,14 @@ async def steady_clock() -> None:
         return events
 
     loop._selector.select, loop.time = turn, lambda: now
+
+
+@pytest.fixture
+def refusing_port() -> Iterator[int]:
+    """A loopback port that refuses connections. It is bound, so that no other process can listen on it."""
+    with socket.socket() as bound_socket:
+        bound_socket.bind(("127.0.0.1", 0))
+        yield bound_socket.getsockname()[1]
 
 
 @pytest.fixture

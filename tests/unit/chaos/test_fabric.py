@@ -225,10 +225,11 @@ def test_cut_after_stops_at_exact_byte(fabric, dial):
     exactly(sock, 200_000)
 
 
-def test_unreachable_target_resets_dialer(fabric, net):
+def test_unreachable_target_resets_dialer(refusing_port):
+    address = f"127.0.0.1:{refusing_port}"
     with Fabric() as lonely:
-        gone = LocalNode("g", None, "http://127.0.0.1:1", "127.0.0.1:1", "127.0.0.1:1", "/nowhere")
-        me = LocalNode("m", None, "http://127.0.0.1:1", "127.0.0.1:1", "127.0.0.1:1", "/nowhere")
+        gone = LocalNode("g", None, f"http://{address}", address, address, "/nowhere")
+        me = LocalNode("m", None, f"http://{address}", address, address, "/nowhere")
         peer = lonely.peers_of("m", [gone, me])[0]
         lonely.start()
         host, port = peer.raft.split(":")

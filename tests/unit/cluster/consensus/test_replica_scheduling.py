@@ -28,12 +28,12 @@ class LateThreads(Threads):
         return super().spawn(lambda: (self.may_begin.wait(), work())[1], name=name)
 
 
-async def test_follower_acknowledges_before_it_applies(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_follower_acknowledges_before_it_applies(monkeypatch: pytest.MonkeyPatch, refusing_port: int) -> None:
     monkeypatch.setattr(ticks, "TICK_S", 3600.0)  # no timer: ticks come from what happened
     threads, events, ticked = LateThreads(), [], asyncio.Event()
     journal = RaftJournal.open(SimDisk(seed=1), "/journal", JournalConfig(bytes_max=65_536))
     replica = Replica(
-        config=ReplicaConfig("a", "test", "a-1", ("127.0.0.1", 0), {"b": ("127.0.0.1", 1)}),
+        config=ReplicaConfig("a", "test", "a-1", ("127.0.0.1", 0), {"b": ("127.0.0.1", refusing_port)}),
         journal=journal,
         machine=Machine(),  # type: ignore[arg-type]
         now=lambda: 0.0,

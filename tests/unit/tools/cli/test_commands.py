@@ -133,7 +133,7 @@ def test_first_backup_fails_if_the_prefix_matches_no_space(run: Run, tmp_path: P
 
 
 def test_periodic_backup_keeps_running_while_credentials_are_missing(
-    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, refusing_port: int
 ) -> None:
     credentials, turns = tmp_path / "credentials", iter(range(2))
     credentials.write_text("[default]\naws_access_key_id = a\naws_secret_access_key = b\n")
@@ -146,7 +146,8 @@ def test_periodic_backup_keeps_running_while_credentials_are_missing(
     monkeypatch.setattr("lastgood_server.tools.cli.backup.time.sleep", pause)
     for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"):
         monkeypatch.delenv(name, raising=False)
-    place = ("s3://bucket/x", "--s3-credentials", credentials, "--s3-endpoint", "http://127.0.0.1:1", "--retry-s", "0")
+    endpoint = f"http://127.0.0.1:{refusing_port}"
+    place = ("s3://bucket/x", "--s3-credentials", credentials, "--s3-endpoint", endpoint, "--retry-s", "0")
     done = run("backup", "run", *place, "--prefix", "none", "--every", "1s")
     assert done.code == 0 and done.err.count("profile (default) could not be found") == 2
 

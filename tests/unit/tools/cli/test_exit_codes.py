@@ -89,15 +89,16 @@ def test_unreachable_cluster_exits_with_3(process: Run) -> None:
     assert (done.code, done.json["error"]["code"]) == (3, "unavailable")
 
 
-def test_error_explains_how_to_restart_a_stopped_local_cluster(run: Run, tmp_path: Path) -> None:
+def test_error_explains_how_to_restart_a_stopped_local_cluster(run: Run, tmp_path: Path, refusing_port: int) -> None:
+    address = f"127.0.0.1:{refusing_port}"
     state = tmp_path / "state" / "lastgood"
     state.mkdir(parents=True)
     (state / "last").write_text(f"{state}\n")
-    rows = [LocalNode("n1", None, "http://127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3", str(state / "n1" / "data"))]
+    rows = [LocalNode("n1", None, f"http://{address}", address, address, str(state / "n1" / "data"))]
     write_cluster(state, ClusterFile("c", rows))
     done = run("status", "--timeout", "0.5", env={"LASTGOOD_ENDPOINTS": ""})
     assert done.code == 3
-    assert "http://127.0.0.1:1: Connection refused" in done.err
+    assert f"http://{address}: Connection refused" in done.err
     assert "`lastgood up --detach` starts them again" in done.err
     elsewhere = tmp_path / "else where"
     elsewhere.mkdir()
@@ -105,7 +106,7 @@ def test_error_explains_how_to_restart_a_stopped_local_cluster(run: Run, tmp_pat
     (state / "last").write_text(f"{elsewhere}\n")
     done = run("status", "--timeout", "0.5", env={"LASTGOOD_ENDPOINTS": ""})
     assert f"`lastgood up --detach --data '{elsewhere}'` starts them again" in done.err
-    named = run("status", "--timeout", "0.5", "--endpoints", "127.0.0.1:1")
+    named = run("status", "--timeout", "0.5", "--endpoints", address)
     assert named.code == 3 and "lastgood up" not in named.err
 
 
