@@ -1,7 +1,7 @@
 """Enforces the rule for all readers of history: a missing range is never treated as "no changes".
 
-A *hole*, or gap, is a range of versions that a node lacks. Ranges are written (low, high), and contain the changes
-after `low` up to and including `high`. Holes are read from other members. If no reachable member has the range, the
+A *gap* is a range of versions that a node lacks. Ranges are written (low, high), and contain the changes
+after `low` up to and including `high`. Gaps are read from other members. If no reachable member has the range, the
 reader gets `MissingHistory`. History that was *thinned* to a coarser resolution is not missing, but a member that
 retains more detail is preferred.
 
@@ -61,8 +61,10 @@ def is_single_change(step: ReverseDelta) -> bool:
     return step.lvc + 1 == step.newer_lvc or is_same_state(step.lvc, step.newer_lvc)
 
 
-def _intersect_holes(holes: Iterable[tuple[int, int]], others: list[tuple[int, int]]) -> list[tuple[int, int]]:
-    overlaps = ((max(low, other_low), min(high, other_high)) for low, high in holes for other_low, other_high in others)
+def _intersect_gaps(gaps: Iterable[tuple[int, int]], other_gaps: list[tuple[int, int]]) -> list[tuple[int, int]]:
+    overlaps = (
+        (max(low, other_low), min(high, other_high)) for low, high in gaps for other_low, other_high in other_gaps
+    )
     return [(low, high) for low, high in overlaps if low < high and not is_same_state(low, high)]
 
 
@@ -109,34 +111,34 @@ class ClusterHistory:
         if a member that has the range failed during the read, or has since copied it from a member that the reader
         could not reach. Members report the age of their last copy instead of its time, so their clocks need not agree.
         """
-        holes, is_final, oldest_lvc, is_lost, copy_age_s = await self.own_coverage(uid, low, high)
+        gaps, is_final, oldest_lvc, is_lost, copy_age_s = await self.own_coverage(uid, low, high)
         has_archive = self._archivist is not None and self._archivist.is_enabled
         failed_peers = set() if is_local else self._peers.failed_since(began_s)
         if (failed_peers or is_local) and copy_age_s <= self._peers.now() - began_s:
             # This node may have lacked any part of the range when the reader looked for it.
-            holes = [(low, high)]
+            gaps = [(low, high)]
             is_final = False
 
-        peer_may_fill_hole = False
+        peer_may_fill_gap = False
         peers = [] if is_local else self._peers.members
         for peer in peers:
-            if holes and (coverage := await self._peers.query(peer, GetCoverage(uid, low, high))) is not None:
-                common_holes = _intersect_holes(holes, coverage.holes)
+            if gaps and (coverage := await self._peers.query(peer, GetCoverage(uid, low, high))) is not None:
+                common_gaps = _intersect_gaps(gaps, coverage.holes)
                 has_copied = coverage.copy_age_s <= self._peers.now() - began_s
                 reader_may_have_missed_it = failed_peers and (peer in failed_peers or has_copied)
-                if reader_may_have_missed_it and common_holes != holes:
+                if reader_may_have_missed_it and common_gaps != gaps:
                     is_final = False
                     continue
-                holes = common_holes
+                gaps = common_gaps
                 oldest_lvc = min(oldest_lvc, coverage.oldest_lvc)
-                peer_may_fill_hole |= not coverage.is_final
-        if peer_may_fill_hole and not has_archive and self._peers.failed_since(began_s):
+                peer_may_fill_gap |= not coverage.is_final
+        if peer_may_fill_gap and not has_archive and self._peers.failed_since(began_s):
             is_final = False  # a node without an archive relies on the others to know whether a gap can be filled
-        if not holes:
+        if not gaps:
             return None
-        hole_low, hole_high = holes[0]
-        is_beginning = is_final and hole_high <= oldest_lvc
-        return MissingRange(hole_low, hole_high, is_final, is_beginning, has_expired=is_beginning and not is_lost)
+        gap_low, gap_high = gaps[0]
+        is_beginning = is_final and gap_high <= oldest_lvc
+        return MissingRange(gap_low, gap_high, is_final, is_beginning, has_expired=is_beginning and not is_lost)
 
     async def require_complete_range(
         self, pinned: PinnedVersion, low: int, high: int, began_s: float, *, is_local: bool = False
@@ -145,19 +147,19 @@ class ClusterHistory:
         if (missing := await self.find_missing_range(pinned.uid, low, high, began_s, is_local=is_local)) is not None:
             raise MissingHistory(pinned.space, missing)
 
-    async def truncate_at_hole(self, uid: int, steps: list[ReverseDelta]) -> list[ReverseDelta]:
-        """Truncates this node's steps, which are ordered newest first, so that none of them crosses a hole."""
+    async def truncate_at_gap(self, uid: int, steps: list[ReverseDelta]) -> list[ReverseDelta]:
+        """Truncates this node's steps, which are ordered newest first, so that none of them crosses a gap."""
         if not steps or is_single_change(steps[0]):
             steps = [*takewhile(is_single_change, steps)]
             # If this node missed exactly one change, the step between the surrounding samples looks like that
-            # change. Such a step has no author, so the check for holes is skipped only if all steps have one.
+            # change. Such a step has no author, so the check for gaps is skipped only if all steps have one.
             if all(step.author for step in steps):
                 return steps
-        holes = (await self.own_coverage(uid, steps[-1].lvc, steps[0].newer_lvc)).holes
-        if not holes:
+        gaps = (await self.own_coverage(uid, steps[-1].lvc, steps[0].newer_lvc)).holes
+        if not gaps:
             return list(steps)
-        _, newest_hole_high = holes[0]
-        return [step for step in steps if step.lvc >= newest_hole_high]
+        _, newest_gap_high = gaps[0]
+        return [step for step in steps if step.lvc >= newest_gap_high]
 
     async def finest_steps(
         self, pinned: PinnedVersion, steps: list[ReverseDelta], steps_max: int
@@ -185,9 +187,9 @@ class ClusterHistory:
         authors = await self.own_authors(uid, low, high)
         if _count_attributed(authors) == high - low or not self._peers.members:
             return authors
-        boundaries = {lvc for hole in (await self.own_coverage(uid, low, high)).holes for lvc in hole}
-        # Each member may have different parts of this node's holes. The range is therefore split at the boundaries
-        # of all holes, and each piece is taken from the member that knows the most about it.
+        boundaries = {lvc for gap in (await self.own_coverage(uid, low, high)).holes for lvc in gap}
+        # Each member may have different parts of this node's gaps. The range is therefore split at the boundaries
+        # of all gaps, and each piece is taken from the member that knows the most about it.
         if boundaries:
             for peer in self._peers.members:
                 if (coverage := await self._peers.query(peer, GetCoverage(uid, low, high))) is not None:

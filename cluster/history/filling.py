@@ -26,7 +26,7 @@ from lastgood.answers import HistoryStatus
 from lastgood_server.cluster.consensus.replica import Replica
 from lastgood_server.cluster.history.peers import PeerHistory
 from lastgood_server.cluster.history.sample_sweep import SampleSweep
-from lastgood_server.cluster.history.sweep import Interrupted, Sweep
+from lastgood_server.cluster.history.sweep import Sweep, SweepInterrupted
 from lastgood_server.cluster.storage.archivist import Archivist
 from lastgood_server.cluster.telemetry.logs import get_log
 from lastgood_server.cluster.telemetry.metrics import Metrics
@@ -152,14 +152,14 @@ class GapFiller:
         self._sweep = sweep
         sample_sweep = SampleSweep(sweep, self._partial_states)
         try:
-            with suppress(Interrupted):
+            with suppress(SweepInterrupted):
                 for kind in kinds:
                     await sweep.fill_changes(kind)
                 await sample_sweep.run()
         finally:
             self._sweep = None
 
-        await sweep.with_runs(lambda runs: runs.gaps.refresh_summary())
+        await sweep.run_on_changes(lambda runs: runs.gaps.refresh_summary())
         if sweep.has_stored or sample_sweep.waits_for_sampler:
             self._sweeps_without_progress = 0
         else:

@@ -61,7 +61,7 @@ class GetVersions(_Query):
 
 
 class GetSteps(_Query):
-    """Requests the steps back from `lvc`. The response is empty unless the first leads to a version after `above`."""
+    """Requests the deltas back from `lvc`, provided that the first one leads to a version after `above`."""
 
     response = list[ReverseDelta]
     uid: int
@@ -73,7 +73,7 @@ class GetSteps(_Query):
 class GetRuns(_Query):
     """Requests archived changes for the gaps. See `run_copy.parcel_for` for the arguments.
 
-    The response also states whether the member has archived the log up to `index`. Only then does an empty parcel mean
+    The response also states whether the member has archived the log up to `index`. Only then does an empty batch mean
     that it lacks these changes.
     """
 

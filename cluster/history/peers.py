@@ -28,12 +28,12 @@ from lastgood_server.node.reads.pinned import PinnedVersion
 HISTORY_TIMEOUT_S: Final = 120.0  # generous, because a live member may have to rebuild a large state
 LIVENESS_CHECK_S: Final = 1.0  # interval at which a waiting request checks that Raft still hears from the member
 PIECE_BYTES: Final = 1 << 20  # bytes of a state that are fetched per request
-SIZE_MAX: Final = 64 << 20  # size of the largest state that is fetched
-COPY_SLOTS: Final = 1 << 16  # limits the table of copy times; further spaces share its entries
+FETCHED_STATE_BYTES_MAX: Final = 64 << 20  # size of the largest state that is fetched
+COPY_TIMES_MAX: Final = 1 << 16  # limits the table of copy times; further spaces share its entries
 
 
 class TooLargeToCopy(ProblemError):
-    """Another member has the state, but it exceeds SIZE_MAX.
+    """Another member has the state, but it exceeds FETCHED_STATE_BYTES_MAX.
 
     The response is the same as for a state that no member has. `reason` names the member and the size.
     """
@@ -67,7 +67,7 @@ class PeerHistory:
         self.now = replica.now
         self._started_s = self.now()
         self._last_failure_s: dict[str, float] = {}  # by member
-        self._last_copy_s: dict[int, float] = {}  # by uid modulo COPY_SLOTS
+        self._last_copy_s: dict[int, float] = {}  # by uid modulo COPY_TIMES_MAX
 
     @property
     def members(self) -> list[str]:
@@ -83,20 +83,20 @@ class PeerHistory:
             self.copied_bytes += len(body)
         response = None if body is None else messages.decode(query, body)
         if body is not None and response is None:
-            self._note_failure(peer)
+            self._record_failure(peer)
         return response
 
     def failed_since(self, began_s: float) -> set[str]:
         """Returns the members that have failed a request since `began_s`. Reporting a gap is not a failure."""
         return {peer for peer, failure_s in self._last_failure_s.items() if failure_s >= began_s}
 
-    def _note_failure(self, peer: str) -> None:
+    def _record_failure(self, peer: str) -> None:
         self._last_failure_s[peer] = self.now()
 
     @contextmanager
     def storing_copy(self, uids: Iterable[int]) -> Iterator[None]:
         """Encloses each write of copied history to the archive. These writes never overlap."""
-        slots = [uid % COPY_SLOTS for uid in uids]
+        slots = [uid % COPY_TIMES_MAX for uid in uids]
         self._last_copy_s |= dict.fromkeys(slots, float("inf"))
         try:
             yield
@@ -105,7 +105,7 @@ class PeerHistory:
 
     def copy_age_s(self, uid: int) -> float:
         """Returns a lower bound for the time since this node last stored copied history of a space."""
-        return max(0.0, self.now() - self._last_copy_s.get(uid % COPY_SLOTS, self._started_s))
+        return max(0.0, self.now() - self._last_copy_s.get(uid % COPY_TIMES_MAX, self._started_s))
 
     async def close(self) -> None:
         for forwarder in [*self._forwarders.values()]:
@@ -123,25 +123,25 @@ class PeerHistory:
         too_large_reason = ""
         for peer in self._replica.peers():
             if not await self._has_applied(peer.id, index):
-                self._note_failure(peer.id)
+                self._record_failure(peer.id)
                 continue
             response = await self._call(
                 peer.id, "getMoment", requests.GetMoment(space=space, at=at, consistency="stale")
             )
             body: Any = response.body
-            if response.status == 200 and body["size"] <= SIZE_MAX:
+            if response.status == 200 and body["size"] <= FETCHED_STATE_BYTES_MAX:
                 state = await self._fetch_state(peer.id, space, at, body, live)
                 if state is not None:
                     return state
             elif response.status == 200:
                 too_large_reason = (
                     f"lvc:{body['lvc']} is on member {peer.id} and has {body['size']} bytes, "
-                    f"but the limit for reading a state from another member is {SIZE_MAX}"
+                    f"but the limit for reading a state from another member is {FETCHED_STATE_BYTES_MAX}"
                 )
             if is_outside_window_error(response):
                 refusals.append(response)
             else:
-                self._note_failure(peer.id)
+                self._record_failure(peer.id)
         merged_refusal = _merge_refusals(space, refusals)
         raise (
             TooLargeToCopy(merged_refusal, too_large_reason)
@@ -230,7 +230,7 @@ class PeerHistory:
         """Returns the body of a successful response, or None. Any error except `outside_window` counts as a failure."""
         response = await self._call(peer, op, args)
         if response.status != 200 and not is_outside_window_error(response):
-            self._note_failure(peer)
+            self._record_failure(peer)
         return response.body if response.status == 200 else None
 
     async def _call(self, peer: str, op: str, args: requests.Request) -> Answer:

@@ -1,9 +1,9 @@
 """The part of a sweep that fetches the samples of large states (node/archive/sample_copy.py).
 
-A *gap* is a range that is listed as missing. A *hole* is the newest part of it that still lacks samples, bounded by
-this node's own samples. A hole is filled backwards from its newer end: if the source member has deltas from that
-version, they are copied. Otherwise, one of its samples is downloaded and joined to the local chain by a new delta, a
-*bridge*.
+A *gap* is a range that is listed as missing. Its newest part that still lacks samples is the *unsampled range*, which
+is bounded by this node's own samples. That range is filled backwards from its newer end: if the source member has
+deltas from that version, they are copied. Otherwise, one of its samples is downloaded and joined to the local chain by
+a new delta, a *bridge*.
 
 A gap is removed from the list only once the members' responses are conclusive: see `GapOffers`.
 """
@@ -15,7 +15,7 @@ from functools import partial
 from typing import Any, Final, NamedTuple, TypeVar
 
 from lastgood_server.cluster.history import messages
-from lastgood_server.cluster.history.sweep import THROTTLE_RATIO, Interrupted, Sweep
+from lastgood_server.cluster.history.sweep import THROTTLE_RATIO, Sweep, SweepInterrupted
 from lastgood_server.node.archive import sample_copy
 from lastgood_server.node.archive.deltas import StateRef
 from lastgood_server.node.archive.gaps import Gap, GapKind
@@ -39,20 +39,20 @@ class GapOffers(NamedTuple):
     is_conclusive: bool  # there is a complete source, or all members have responded
 
 
-def _leaves_gap(offer: SampleOffer, hole: Gap) -> bool:
+def _leaves_gap(offer: SampleOffer, unsampled: Gap) -> bool:
     """Returns whether the offered sample is older than thinning explains, which means that its member has a gap too."""
-    return hole.until_ms - offer.newest_sample.until_ms > SPANS_MS[offer.tier] + GAP_TOLERANCE_MS
+    return unsampled.until_ms - offer.newest_sample.until_ms > SPANS_MS[offer.tier] + GAP_TOLERANCE_MS
 
 
-def _rank_offer(hole: Gap, member_offer: tuple[str, SampleOffer]) -> tuple[int, ...]:
+def _rank_offer(unsampled: Gap, member_offer: tuple[str, SampleOffer]) -> tuple[int, ...]:
     """Ranks offers without a gap highest, preferring a finer tier and then ready deltas. Others rank by version."""
     _, offer = member_offer
-    if _leaves_gap(offer, hole):
+    if _leaves_gap(offer, unsampled):
         return 0, offer.newest_sample.lvc
     return 1, -offer.tier, offer.has_rows
 
 
-def _digests(state: StateRef, pages: range) -> list[bytes]:
+def _page_digests(state: StateRef, pages: range) -> list[bytes]:
     return [page_digest(state.page(page)) for page in pages]
 
 
@@ -80,25 +80,25 @@ class SampleSweep:
                 elif offers.is_conclusive:
                     settled_gaps.append(gap)
                     if not offers.has_complete_source:
-                        hole = await self._with_samples(gap, partial(sample_copy.hole_in, gap=gap))
-                        if hole is not None:
-                            await self._close_hole(gap, is_filled=False)
+                        unsampled = await self._run_on_samples(gap, partial(sample_copy.hole_in, gap=gap))
+                        if unsampled is not None:
+                            await self._finish_range(gap, is_filled=False)
             self._sweep.raise_if_interrupted()
-            await self._sweep.with_runs(partial(_remove_gaps, gaps=settled_gaps))
+            await self._sweep.run_on_changes(partial(_remove_gaps, gaps=settled_gaps))
 
-    async def _with_samples(self, gap: Gap, work: Callable[[Samples], T]) -> T | None:
+    async def _run_on_samples(self, gap: Gap, work: Callable[[Samples], T]) -> T | None:
         """Runs throttled work on the archive's thread. Returns None if the file of samples is unavailable."""
         task = partial(self._archivist.archive.run_on_samples, gap.uid, work, None)
         outcome: T | None = await self._archivist.thread.do_throttled(task, THROTTLE_RATIO)
         self._sweep.raise_if_interrupted()
         return outcome
 
-    async def _store(self, gap: Gap, work: Callable[[Samples], T]) -> T | None:
+    async def _write_samples(self, gap: Gap, work: Callable[[Samples], T]) -> T | None:
         with self._sweep.peers.storing_copy([gap.uid]):
-            return await self._with_samples(gap, work)
+            return await self._run_on_samples(gap, work)
 
     async def _request_samples(self, peer: str, gaps: list[Gap], *, with_rows: bool) -> Any:
-        query = messages.GetSamples(self._sweep.index, gaps, self._archivist.passes.horizon_ms, with_rows)
+        query = messages.GetSamples(self._sweep.required_index, gaps, self._archivist.passes.horizon_ms, with_rows)
         return await self._sweep.request(peer, query)
 
     async def _collect_offers(self, gaps: list[Gap]) -> list[GapOffers]:
@@ -121,58 +121,64 @@ class SampleSweep:
 
     async def _fill_gap(self, gap: Gap) -> bool:
         """Fetches the samples that the members have for a gap. Returns whether the gap can be removed from the list."""
-        newest = await self._with_samples(gap, lambda samples: samples.newest(gap.uid))
+        newest = await self._run_on_samples(gap, lambda samples: samples.newest(gap.uid))
         if newest is None or newest.lvc < gap.high:
             # Filling works backwards, so it needs a local sample at or after the end of the gap.
             self._archivist.sampler.request(gap.uid)
             self.waits_for_sampler = True
             return False
-        while gap.low < gap.high and (hole := await self._with_samples(gap, partial(sample_copy.hole_in, gap=gap))):
-            (offers,) = await self._collect_offers([hole])
-            peer, offer = max(offers.by_member.items(), key=partial(_rank_offer, hole), default=("", None))
-            if not offers.is_conclusive and (offer is None or _leaves_gap(offer, hole)):
+        while gap.low < gap.high and (
+            unsampled := await self._run_on_samples(gap, partial(sample_copy.hole_in, gap=gap))
+        ):
+            (offers,) = await self._collect_offers([unsampled])
+            peer, offer = max(offers.by_member.items(), key=partial(_rank_offer, unsampled), default=("", None))
+            if not offers.is_conclusive and (offer is None or _leaves_gap(offer, unsampled)):
                 return False
             try:
-                if offer is not None and await self._extend_chain(hole, peer, offer):
+                if offer is not None and await self._extend_chain(unsampled, peer, offer):
                     self._sweep.has_stored |= peer not in self._sweep.waiting_for
                     continue
             except HistoryRejected as error:
                 self._sweep.mark_failed(peer, error)
                 continue
-            await self._close_hole(hole, is_filled=offer is None and offers.has_complete_source)
-            gap = gap._replace(high=hole.low)
+            await self._finish_range(unsampled, is_filled=offer is None and offers.has_complete_source)
+            gap = gap._replace(high=unsampled.low)
         return True
 
-    async def _close_hole(self, hole: Gap, *, is_filled: bool) -> None:
-        """Records that no more samples are available for a hole. Unless it `is_filled`, its history is lost."""
-        await self._store(hole, partial(sample_copy.close, hole=hole, is_filled=is_filled))
+    async def _finish_range(self, unsampled: Gap, *, is_filled: bool) -> None:
+        """Records that no more samples are available for a range. Unless it `is_filled`, its history is lost."""
+        await self._write_samples(unsampled, partial(sample_copy.close, unsampled=unsampled, is_filled=is_filled))
         if not is_filled:
-            await self._archivist.thread.do(partial(self._archivist.archive.abandon_gap, hole, GapKind.SAMPLES))
+            await self._archivist.thread.do(partial(self._archivist.archive.abandon_gap, unsampled, GapKind.SAMPLES))
 
-    async def _extend_chain(self, hole: Gap, peer: str, offer: SampleOffer) -> bool | None:
-        """Takes one step to extend the chain of deltas backwards into a hole.
+    async def _extend_chain(self, unsampled: Gap, peer: str, offer: SampleOffer) -> bool | None:
+        """Takes one step to extend the chain of deltas backwards into an unsampled range.
 
         Returns False or None if this node cannot store the result. If the member fails, it returns True, so that the
         caller tries the remaining members.
         """
-        is_bridged = await self._with_samples(hole, partial(sample_copy.is_bridged, hole=hole))
-        if offer.has_rows and not is_bridged:
-            response = await self._request_samples(peer, [hole], with_rows=True)
+        has_spanning_delta = await self._run_on_samples(unsampled, partial(sample_copy.is_bridged, unsampled=unsampled))
+        if offer.has_rows and not has_spanning_delta:
+            response = await self._request_samples(peer, [unsampled], with_rows=True)
             if response:
                 ((full_offer, _),) = response
                 if full_offer is not None and full_offer.rows:
-                    return await self._store(hole, partial(sample_copy.add_rows, hole=hole, offer=full_offer))
+                    return await self._write_samples(
+                        unsampled, partial(sample_copy.add_rows, unsampled=unsampled, offer=full_offer)
+                    )
             self._sweep.mark_failed(peer)
             return True
-        if (newer_state := await self._archivist.state_of(hole.uid, hole.high)) is None:
+        if (newer_state := await self._archivist.state_of(unsampled.uid, unsampled.high)) is None:
             return False
-        newer_state = newer_state._replace(at_ms=hole.until_ms)
-        if is_bridged:
-            return await self._store(hole, partial(sample_copy.split_chain_at_hole, hole=hole, newer=newer_state))
+        newer_state = newer_state._replace(at_ms=unsampled.until_ms)
+        if has_spanning_delta:
+            return await self._write_samples(
+                unsampled, partial(sample_copy.split_chain_at_hole, unsampled=unsampled, newer=newer_state)
+            )
         if (older_state := await self._fetch_state(peer, newer_state, offer)) is None:
             return True
-        return await self._store(
-            hole, partial(sample_copy.add_bridge, newer=newer_state, older=older_state, offer=offer)
+        return await self._write_samples(
+            unsampled, partial(sample_copy.add_bridge, newer=newer_state, older=older_state, offer=offer)
         )
 
     async def _fetch_state(self, peer: str, newer_state: StateRef, offer: SampleOffer) -> StateRef | None:
@@ -190,13 +196,15 @@ class SampleSweep:
         pages_per_request = max(1, min(LEAF_PAGES, PARCEL_BYTES // state.heap.page_size))
         for leaf_number in sorted({*metadata.leaves, *state.leaves}):
             for first_page in range(leaf_number * LEAF_PAGES, (leaf_number + 1) * LEAF_PAGES, pages_per_request):
-                digests = await thread.do(partial(_digests, state, range(first_page, first_page + pages_per_request)))
+                digests = await thread.do(
+                    partial(_page_digests, state, range(first_page, first_page + pages_per_request))
+                )
                 if (pages := await self._sweep.request(peer, messages.GetPages(uid, lvc, first_page, digests))) is None:
                     self._partial_states.clear()
                     self._partial_states[uid] = state
                     return None
                 if (updated_state := await self._archivist.with_pages(state, pages)) is None:
-                    raise Interrupted
+                    raise SweepInterrupted
                 state = updated_state
         self._partial_states.clear()
         if await thread.do(state.checksum) != metadata.checksum:

@@ -139,13 +139,13 @@ class HistoryServer:
     async def _read_runs(self, archivist: Archivist, query: messages.GetRuns) -> tuple[run_copy.Parcel, bool] | None:
         has_applied = self._machine.applied_index >= query.index
         await archivist.recorder.catch_up({gap.uid: gap.high for gap in query.gaps})
-        make_parcel = partial(
+        make_batch = partial(
             run_copy.parcel_for, gaps=query.gaps, since_ms=query.since_ms, unthinned_at_ms=query.unthinned_at_ms
         )
-        parcel: run_copy.Parcel | None = await archivist.thread.do(
-            partial(archivist.archive.changes.do, make_parcel, None)
+        run_batch: run_copy.Parcel | None = await archivist.thread.do(
+            partial(archivist.archive.changes.do, make_batch, None)
         )
-        return None if parcel is None else (parcel, has_applied and not archivist.error)
+        return None if run_batch is None else (run_batch, has_applied and not archivist.error)
 
     async def _offer_samples(self, archivist: Archivist, query: messages.GetSamples) -> object:
         if self._machine.applied_index < query.index:

@@ -120,21 +120,21 @@ def _current_since_ms(runs: Runs, uid: int, lvc: int) -> int:
     return newest.made_ms if newest is not None and newest.lvc == lvc else 0
 
 
-def store(runs: Runs, kind: GapKind, gaps: Sequence[Gap], parcel: Parcel, compared: set[int]) -> int:
-    """Stores the received runs (`parcel`) that the file lacks, shrinks the gaps, and commits. Returns their number.
+def store(runs: Runs, kind: GapKind, gaps: Sequence[Gap], batch: Parcel, verified_uids: set[int]) -> int:
+    """Stores the received runs that the file lacks, shrinks the gaps, and commits. Returns their number.
 
-    `compared` holds the uids whose state has already been compared with this sender's, and is updated. Raises
+    `verified_uids` holds the uids whose state has already been compared with this sender's, and is updated. Raises
     HistoryRejected.
     """
     lvc_limits = {gap.uid: gap.high for gap in sorted(gaps)}
     stored_count = 0
     affected_uids: set[int] = set()
     try:
-        for parts, rows in parcel.blocks:
+        for parts, rows in batch.blocks:
             block, received_runs = _decode_and_verify(runs, parts, rows)
             affected_uids.update(run.uid for run in received_runs)
-            stored_count += _store_block(runs, block, received_runs, lvc_limits, compared)
-        for uid, lvc, created_ms in parcel.version_times:
+            stored_count += _store_block(runs, block, received_runs, lvc_limits, verified_uids)
+        for uid, lvc, created_ms in batch.version_times:
             affected_uids.add(uid)
             _correct_creation_time(runs, uid, lvc, created_ms)
     finally:

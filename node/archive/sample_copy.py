@@ -4,7 +4,7 @@ Nodes sample different versions. The receiver therefore extends its own chain of
 a delta that it computes from its oldest sample to the peer's next older one, and then by the peer's deltas. Each step
 leaves a valid chain, whose oldest version shows where to resume.
 
-A *gap* is a range of versions that is registered to be fetched. An *unsampled range* (`hole`) lies between two of the
+A *gap* is a range of versions that is registered to be fetched. An *unsampled range* lies between two of the
 receiver's samples, and is the next one to fill. The *head* of a chain is its newest state, and its *anchor* is a state
 that is stored completely. The SQL column `level` holds the *tier*, which is the resolution of a delta (store.py).
 """
@@ -95,23 +95,23 @@ def hole_in(samples: Samples, gap: Gap) -> Gap | None:
     return Gap(uid, -1 if before is None else before.lvc, after.lvc, before.until_ms if before else 0, after.made_ms)
 
 
-def is_bridged(samples: Samples, hole: Gap) -> bool:
+def is_bridged(samples: Samples, unsampled: Gap) -> bool:
     """Returns whether a delta leads across an unsampled range.
 
     The sampler writes such a delta if the undo log still has the state before the range.
     """
-    return lookup.delta_from(samples, hole.uid, hole.high) is not None
+    return lookup.delta_from(samples, unsampled.uid, unsampled.high) is not None
 
 
-def split_chain_at_hole(samples: Samples, hole: Gap, newer: StateRef) -> bool:
+def split_chain_at_hole(samples: Samples, unsampled: Gap, newer: StateRef) -> bool:
     """Splits a chain at the delta that leads across an unsampled range.
 
     The older part keeps the anchor, and `newer`, the state after the range, becomes the anchor of the newer part.
     Returns False if that is not possible.
     """
-    uid = hole.uid
-    spanning_delta = lookup.delta_from(samples, uid, hole.high)
-    head = samples.find_chain_head(uid, "lvc >= ? ORDER BY lvc", hole.high)
+    uid = unsampled.uid
+    spanning_delta = lookup.delta_from(samples, uid, unsampled.high)
+    head = samples.find_chain_head(uid, "lvc >= ? ORDER BY lvc", unsampled.high)
     if spanning_delta is None or head is None or head.anchor is None or head.anchor > spanning_delta.lvc:
         return False
     if not lookup.can_drop_deltas_across(samples, uid, spanning_delta.lvc) or not samples.try_store_anchor(newer):
@@ -127,7 +127,7 @@ def split_chain_at_hole(samples: Samples, hole: Gap, newer: StateRef) -> bool:
         head.anchor,
     )
     samples.execute("INSERT INTO head VALUES(?, ?, ?, ?, ?, ?, ?, ?)", (uid, *older_head))
-    samples.delete_deltas_between(uid, spanning_delta.lvc, hole.high)
+    samples.delete_deltas_between(uid, spanning_delta.lvc, unsampled.high)
     samples.commit()
     return True
 
@@ -146,7 +146,7 @@ def add_bridge(samples: Samples, newer: StateRef, older: StateRef, offer: Sample
     return True
 
 
-def add_rows(samples: Samples, hole: Gap, offer: SampleOffer) -> bool:
+def add_rows(samples: Samples, unsampled: Gap, offer: SampleOffer) -> bool:
     """Extends the chain that begins at the end of an unsampled range by the peer's deltas. Raises HistoryRejected.
 
     Always returns True, so that the caller can handle the result like that of `add_bridge`.
@@ -155,8 +155,8 @@ def add_rows(samples: Samples, hole: Gap, offer: SampleOffer) -> bool:
         rows = [samples.decode_row(*row) for row in offer.rows]
     except zstandard.ZstdError as error:
         raise HistoryRejected(f"a row of samples is damaged: {error}") from error
-    samples.delete_deltas_between(hole.uid, rows[-1][-1].lvc, hole.high)
-    _insert_rows(samples, hole.uid, offer.tier, rows)
+    samples.delete_deltas_between(unsampled.uid, rows[-1][-1].lvc, unsampled.high)
+    _insert_rows(samples, unsampled.uid, offer.tier, rows)
     return True
 
 
@@ -174,12 +174,12 @@ def _insert_rows(samples: Samples, uid: int, tier: int, rows: Sequence[Sequence[
     samples.commit()
 
 
-def close(samples: Samples, hole: Gap, *, is_filled: bool) -> None:
+def close(samples: Samples, unsampled: Gap, *, is_filled: bool) -> None:
     """Finishes an unsampled range for which the peers have no more samples.
 
     With `is_filled`, a peer has confirmed that nothing is missing there, so the range no longer counts as a gap.
     """
-    samples.merge_into_coarser_tiers(hole.uid)
+    samples.merge_into_coarser_tiers(unsampled.uid)
     if is_filled:
-        samples.execute("DELETE FROM gap WHERE uid = ? AND end_ms <= ?", (hole.uid, hole.until_ms + GAP_MS))
+        samples.execute("DELETE FROM gap WHERE uid = ? AND end_ms <= ?", (unsampled.uid, unsampled.until_ms + GAP_MS))
     samples.commit()

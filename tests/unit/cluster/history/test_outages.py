@@ -168,7 +168,7 @@ async def test_node_without_an_archive_reports_the_gap_of_its_only_source(cluste
 
 
 async def test_state_that_is_too_large_to_copy_is_refused_with_its_size_and_location(cluster_of, monkeypatch):
-    monkeypatch.setattr(peers, "SIZE_MAX", 100_000)
+    monkeypatch.setattr(peers, "FETCHED_STATE_BYTES_MAX", 100_000)
     members = cluster_of({"room": 200_000}, count=2)
     await with_gap(members, members.all[1], turns=3)
     with pytest.raises(MissingHistory, match=r"lvc:9 is on member n1 and has 200000 bytes, .* is 100000"):
@@ -201,14 +201,14 @@ async def test_step_across_a_gap_is_not_used_after_a_copy_of_thinned_history(clu
     lagging = members.all[1]
     await with_gap(members, lagging, turns=5, seconds=3_700)
     await age_two_days(members)
-    until_hole = lagging.reads.history.truncate_at_hole
+    truncate_at_gap = lagging.reads.history.truncate_at_gap
 
     async def fill_first(uid, steps):
         if any(step.lvc < LVC_IN_GAP < step.newer_lvc for step in steps):
             await lagging.filler.tick()
-        return await until_hole(uid, steps)
+        return await truncate_at_gap(uid, steps)
 
-    monkeypatch.setattr(lagging.reads.history, "truncate_at_hole", fill_first)
+    monkeypatch.setattr(lagging.reads.history, "truncate_at_gap", fill_first)
     assert {*await lagging.walk("room", "stale")} >= {9, 11, 13, 15}
 
 
@@ -289,14 +289,14 @@ async def test_step_across_a_gap_is_not_used_when_the_gap_has_just_been_filled(c
     await members.wait(7)
     lagging.return_by_transfer()
     await members.play(1)
-    until_hole = lagging.reads.history.truncate_at_hole
+    truncate_at_gap = lagging.reads.history.truncate_at_gap
 
     async def fill_first(uid, steps):
         if not steps[0].author:
             assert await members.fill() == ["complete"] * 2
-        return await until_hole(uid, steps)
+        return await truncate_at_gap(uid, steps)
 
-    monkeypatch.setattr(lagging.reads.history, "truncate_at_hole", fill_first)
+    monkeypatch.setattr(lagging.reads.history, "truncate_at_gap", fill_first)
     assert await search(lagging) == await search(complete)
 
 
