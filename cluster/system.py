@@ -36,7 +36,7 @@ class System(StorageSystem):
     lock_folder: Callable[[str], DataLock]  # locks the data directory
     dial_stream: DialStream | None  # connects to another node; None uses a WebSocket that authenticates as a member
     serve: Callable[..., Awaitable[ApiRunner]]  # starts the HTTP server
-    knock: AddressProbe | None = None  # probes an address of another member; None disables these probes
+    probe_address: AddressProbe | None = None  # None disables the probing of other members' addresses
     search_sandbox: Callable[[], SearchSandbox] = real_sandbox
     open_sqlite: Callable[[str], sqlite3.Connection] = sqlite3.connect  # opens a database file on `disk`
     work_s: Callable[[], float] = time.thread_time  # the CPU time of the calling thread
@@ -62,5 +62,5 @@ def real_system() -> System:
         dial_stream=None,
         serve=serve,
         heap_options={},
-        knock=probe_address,
+        probe_address=probe_address,
     )

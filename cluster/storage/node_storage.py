@@ -174,7 +174,7 @@ class NodeStorage:
             self.heaps,
             undo_config=self._undo_config,
             ballast_bytes=self._config.ballast_bytes,
-            owner=self._incarnation,
+            incarnation=self._incarnation,
             open_store=self._system.open_store,
             build=self._system.build,
         )

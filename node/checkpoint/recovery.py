@@ -99,15 +99,15 @@ def open_storage(
     undo_config: UndoConfig | None = None,
     ballast_bytes: int = BALLAST_BYTES,
     checkpoint_directory: str | None = None,
-    owner: bytes = NO_OWNER,
+    incarnation: bytes = NO_OWNER,
     fault: Callable[[str], None] = no_fault,
     open_store: Callable[..., CheckpointBackend] = CheckpointStore,
     build: Build = THIS_BUILD,
 ) -> Storage:
     """Opens the checkpoint, heaps and undo log in `directory`, at the newest durable checkpoint.
 
-    If `storage.recovered` is not None, pass it to `StateMachine.restore` before any slot is allocated. `owner` is the
-    incarnation (random ID) of the data directory, and files of another incarnation are rejected. LMDB needs a real
+    If `storage.recovered` is not None, pass it to `StateMachine.restore` before any slot is allocated. `incarnation` is
+    the random ID of the data directory, and files of another incarnation are rejected. LMDB needs a real
     directory, so with a simulated disk, pass `checkpoint_directory` or a different `open_store`. `fault` lets tests
     inject failures.
 
@@ -123,16 +123,17 @@ def open_storage(
         header = read_header(store)
         if header is not None:
             require_level(header.meta.extended_meta.needs, build)
-        undo = UndoLog.open(disk, str(root / UNDO_DIRECTORY), undo_config or UndoConfig(), owner)
+        undo = UndoLog.open(disk, str(root / UNDO_DIRECTORY), undo_config or UndoConfig(), incarnation)
         cleanup.callback(undo.close)
         ballast = Ballast(disk, str(root / BALLAST_FILE), ballast_bytes)
         heaps.on_disk_full(ballast.release_bytes, lambda: ballast.held_bytes)
         undo.on_disk_full(ballast.release_bytes)
-        if owner != NO_OWNER:
-            _check_incarnation(store, owner)  # before recovery, which truncates the undo log to match the checkpoint
+        if incarnation != NO_OWNER:
+            # This must precede recovery, which truncates the undo log to match the checkpoint.
+            _check_incarnation(store, incarnation)
         storage = _recover_storage(store, undo, ballast, heaps)
-        if owner != NO_OWNER and store.get(STATE, INCARNATION_KEY) is None:
-            store.write(lambda: [(STATE, [(INCARNATION_KEY, seal(INCARNATION_KEY, owner))])])
+        if incarnation != NO_OWNER and store.get(STATE, INCARNATION_KEY) is None:
+            store.write(lambda: [(STATE, [(INCARNATION_KEY, seal(INCARNATION_KEY, incarnation))])])
         cleanup.pop_all()  # on success, everything stays open
     return storage
 

@@ -64,7 +64,7 @@ class DurableNode:
         self.heaps = HeapSet(self.disk, f"{folder}/heap", **HEAP_OPTIONS)
         self.storage = open_storage(
             self.disk, folder, self.heaps, undo_config=UNDO, ballast_bytes=0, fault=fault,
-            checkpoint_directory=checkpoint_directory, build=build, owner=owner,
+            checkpoint_directory=checkpoint_directory, build=build, incarnation=owner,
         )  # fmt: skip
         self.machine = StateMachine(
             heaps=self.heaps,
