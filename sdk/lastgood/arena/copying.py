@@ -11,7 +11,7 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
-from lastgood.arena.history import Table
+from lastgood.arena.history import FrameTable
 from lastgood.arena.kernel import Pages
 
 CHUNK_BYTES: Final = 1 << 18
@@ -19,7 +19,7 @@ CHUNK_BYTES: Final = 1 << 18
 PageArray = npt.NDArray[np.uint8]  # has one row for each page or frame
 
 
-def copy_to_frames(frames: PageArray, frame_numbers: Table, live: PageArray, pages: Pages) -> None:
+def copy_to_frames(frames: PageArray, frame_numbers: FrameTable, live: PageArray, pages: Pages) -> None:
     """Copies each of `pages` to the corresponding frame in `frame_numbers`."""
     pages_per_chunk = max(1, CHUNK_BYTES // live.shape[1])
     for start in range(0, len(pages), pages_per_chunk):
@@ -27,7 +27,7 @@ def copy_to_frames(frames: PageArray, frame_numbers: Table, live: PageArray, pag
         frames[frame_numbers[start:stop]] = live[pages[start:stop]]
 
 
-def copy_from_frames(live: PageArray, frames: PageArray, table: Table, pages: Pages) -> None:
+def copy_from_frames(live: PageArray, frames: PageArray, table: FrameTable, pages: Pages) -> None:
     """Restores `pages` from the frames to which `table` maps them."""
     pages_per_chunk = max(1, CHUNK_BYTES // live.shape[1])
     for start in range(0, len(pages), pages_per_chunk):
@@ -35,7 +35,7 @@ def copy_from_frames(live: PageArray, frames: PageArray, table: Table, pages: Pa
         live[chunk] = frames[table[chunk]]
 
 
-def differing_pages(live: PageArray, frames: PageArray, table: Table, pages: Pages) -> Pages:
+def differing_pages(live: PageArray, frames: PageArray, table: FrameTable, pages: Pages) -> Pages:
     """Returns those of `pages` whose bytes differ from their frames."""
     page_batches = [np.empty(0, dtype=np.int64)]
     pages_per_chunk = max(1, CHUNK_BYTES // live.shape[1])

@@ -48,7 +48,7 @@ class FaultSampler:
         if self._fd < 0:
             self._fd = _open_perf_event(_EXCLUDE_KERNEL)
         if self._fd < 0:
-            raise TrackingUnavailable(f"perf events are refused: {os.strerror(ctypes.get_errno())}")
+            raise TrackingUnavailable(f"the kernel refused perf events: {os.strerror(ctypes.get_errno())}")
         try:
             self._mapping = mmap.mmap(self._fd, mmap.PAGESIZE + _RING_BYTES)
         except OSError as error:

@@ -21,7 +21,7 @@ import numpy.typing as npt
 
 from lastgood.arena.errors import NoSuchSnapshot
 
-Table = npt.NDArray[np.uint32]
+FrameTable = npt.NDArray[np.uint32]
 PageNumbers = Sequence[int] | npt.NDArray[np.int64]
 
 
@@ -47,13 +47,13 @@ class UndoEntry:
     previous_frames: Sequence[int] | npt.NDArray[np.uint32]
 
 
-class History:
+class SnapshotRing:
     """A ring of at most `ring` snapshots, oldest first, whose before-images occupy at most `frames_max` frames."""
 
     def __init__(self, pages: int, ring: int, frames_max: int) -> None:
         self.ring = ring
         self.frames_max = frames_max
-        self.table: Table = np.zeros(pages, dtype=np.uint32)
+        self.table: FrameTable = np.zeros(pages, dtype=np.uint32)
         self.table_view = self.table.data  # a memoryview accesses single elements faster than NumPy does
         self.snapshots: deque[LocalSnapshot] = deque()
         self.entries: deque[UndoEntry] = deque()
@@ -89,19 +89,19 @@ class History:
             table_view[page] = frame
         self._append(snapshot, pages, previous_frames)
 
-    def add(self, snapshot: LocalSnapshot, pages: npt.NDArray[np.int64], frames: Table) -> None:
+    def add(self, snapshot: LocalSnapshot, pages: npt.NDArray[np.int64], frames: FrameTable) -> None:
         """Adds a snapshot in which `pages` moved to `frames`."""
         previous_frames = self.table[pages]
         self.table[pages] = frames
         self._append(snapshot, pages, previous_frames)
 
-    def _append(self, snapshot: LocalSnapshot, pages: PageNumbers, previous_frames: Sequence[int] | Table) -> None:
+    def _append(self, snapshot: LocalSnapshot, pages: PageNumbers, previous_frames: Sequence[int] | FrameTable) -> None:
         if self.snapshots:
             self.entries.append(UndoEntry(snapshot, pages, previous_frames))
             self.before_image_count += len(previous_frames)
         self.snapshots.append(snapshot)
 
-    def amend(self, snapshot: LocalSnapshot, pages: npt.NDArray[np.int64], frames: Table) -> list[int]:
+    def amend(self, snapshot: LocalSnapshot, pages: npt.NDArray[np.int64], frames: FrameTable) -> list[int]:
         """Replaces the newest snapshot by `snapshot`, in which `pages` moved to `frames`. Returns the freed frames."""
         previous_frames = self.table[pages]
         self.table[pages] = frames
@@ -138,13 +138,13 @@ class History:
         number_range = f"{self.snapshots[0].number} to {self.snapshots[-1].number}"
         raise NoSuchSnapshot(f"there is no snapshot {selector!r} in the ring, which has {number_range}")
 
-    def frames(self) -> Table:
+    def frames(self) -> FrameTable:
         """Returns all frames that the snapshots in the ring need, in any order."""
         return np.concatenate(
             [self.table, *(np.asarray(entry.previous_frames, dtype=np.uint32) for entry in self.entries)]
         )
 
-    def table_of(self, ring_index: int) -> Table:
+    def table_of(self, ring_index: int) -> FrameTable:
         """Returns a copy of the table of the snapshot at `ring_index`."""
         table = self.table.copy()
         for entry_index in range(len(self.entries) - 1, ring_index - 1, -1):
@@ -174,7 +174,7 @@ class SnapshotPins:
 
     def __init__(self, frame_count: int) -> None:
         self._frame_count = frame_count
-        self._tables: dict[int, Table] = {}
+        self._tables: dict[int, FrameTable] = {}
         self._pins_by_snapshot: dict[int, int] = {}
         self._pins_by_frame: npt.NDArray[np.uint16] = np.zeros(0, dtype=np.uint16)
         self._is_orphan: npt.NDArray[np.bool_] = np.zeros(0, dtype=bool)
@@ -183,7 +183,7 @@ class SnapshotPins:
         """Number of pinned snapshots."""
         return len(self._tables)
 
-    def table(self, number: int) -> Table:
+    def table(self, number: int) -> FrameTable:
         """Returns the table of a pinned snapshot."""
         return self._tables[number]
 
@@ -192,7 +192,7 @@ class SnapshotPins:
         """The number of frames that are allocated only because they are pinned."""
         return int(np.count_nonzero(self._is_orphan))
 
-    def add(self, number: int, table: Table) -> None:
+    def add(self, number: int, table: FrameTable) -> None:
         """Adds a pin to snapshot `number`. The caller must not modify its `table` afterwards."""
         self._pins_by_snapshot[number] = self._pins_by_snapshot.get(number, 0) + 1
         if number in self._tables:

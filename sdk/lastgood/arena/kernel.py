@@ -203,9 +203,9 @@ class KernelTracker:
 def _open_userfaultfd() -> int:
     syscall_number = _SYSCALLS.get(platform.machine())
     if sys.platform != "linux" or syscall_number is None:
-        raise TrackingUnavailable(f"no userfaultfd on {sys.platform} {platform.machine()}")
+        raise TrackingUnavailable(f"userfaultfd is not available on {sys.platform} {platform.machine()}")
     libc = ctypes.CDLL(None, use_errno=True)
     fd: int = libc.syscall(syscall_number, os.O_CLOEXEC | os.O_NONBLOCK | _USER_MODE_ONLY)
     if fd < 0:
-        raise TrackingUnavailable(f"userfaultfd is refused: {os.strerror(ctypes.get_errno())}")
+        raise TrackingUnavailable(f"the kernel refused userfaultfd: {os.strerror(ctypes.get_errno())}")
     return fd

@@ -19,12 +19,12 @@ import numpy as np
 import numpy.typing as npt
 
 from lastgood.arena.errors import ArenaError, ArenaFull, LeaseRefused
-from lastgood.arena.history import LocalSnapshot, Table
-from lastgood.arena.index import Position
+from lastgood.arena.history import FrameTable, LocalSnapshot
+from lastgood.arena.index import CommitPosition
 from lastgood.arena.leases import LeaseServer
 from lastgood.arena.local import LocalArena
 from lastgood.arena.settings import Settings
-from lastgood.arena.wire import SOCKET, Checksums, page_checksums
+from lastgood.arena.wire import SOCKET_FILE_NAME, Checksums, page_checksums
 from lastgood.process.forks import fork_lock
 
 
@@ -38,7 +38,7 @@ class PinnedSnapshot:
 
     number: int
     change_number: int
-    table: Table
+    table: FrameTable
     pages: npt.NDArray[np.int64]
     last_change: npt.NDArray[np.uint64]
 
@@ -67,7 +67,7 @@ class LinkedArena(LocalArena):
         if self._lease_server is None:
             if path is None and self._settings.path is None:
                 raise ValueError("an arena that is only in memory needs a path for its socket")
-            socket_path = path or os.path.join(self._settings.path or "", SOCKET)
+            socket_path = path or os.path.join(self._settings.path or "", SOCKET_FILE_NAME)
             with fork_lock:
                 self._lease_server = LeaseServer(self, socket_path, self._settings.leases_max)
         return self._lease_server
@@ -85,7 +85,7 @@ class LinkedArena(LocalArena):
     @property
     def owner(self) -> int:
         """The random ID of the arena, which persists across restarts."""
-        return self._state.owner
+        return self._state.arena_id
 
     @property
     def mark(self) -> int:
@@ -93,7 +93,7 @@ class LinkedArena(LocalArena):
         return self._state.next_number - 1
 
     @property
-    def position(self) -> Position | None:
+    def position(self) -> CommitPosition | None:
         """Newest state that the cluster has confirmed; None before the first commit or load."""
         return self._state.position
 
@@ -139,7 +139,7 @@ class LinkedArena(LocalArena):
             self._pins.add(snapshot.number, self._history.table_of(ring_index))
             return snapshot
 
-    def held_table(self, number: int) -> Table:
+    def held_table(self, number: int) -> FrameTable:
         """Returns the frames of the pages of a pinned snapshot."""
         return self._pins.table(number)
 
@@ -163,14 +163,14 @@ class LinkedArena(LocalArena):
             if not self._closed_reason:
                 self._pool.free(unpinned_frames)
 
-    def frames_bytes(self, table: Table, first: int, count: int) -> bytes:
+    def frames_bytes(self, table: FrameTable, first: int, count: int) -> bytes:
         """Reads pages of a pinned snapshot. Raises ArenaError if the arena is closed: its next owner may overwrite
         the frames."""
         if self._closed_reason:
             raise ArenaError(f"this arena is {self._closed_reason}")
         return self._pool.frames[table[first : first + count]].tobytes()
 
-    def note_committed(self, position: Position) -> None:
+    def note_committed(self, position: CommitPosition) -> None:
         """Records how far the arena is committed. Raises ArenaFull, but a missing record only costs a request after a
         restart.
         """
@@ -196,7 +196,7 @@ class LinkedArena(LocalArena):
             return np.union1d(np.flatnonzero(self._history.table), dirty_pages).astype(np.int64)
         return np.union1d(np.flatnonzero(self._state.last_change > np.uint64(number)), dirty_pages).astype(np.int64)
 
-    def take_over(self, fetched: dict[int, bytes], since: int, position: Position) -> LocalSnapshot | None:
+    def take_over(self, fetched: dict[int, bytes], since: int, position: CommitPosition) -> LocalSnapshot | None:
         """Replaces the content with the cluster's state at `position`, and returns a snapshot of it.
 
         `fetched` maps page numbers to their content in the cluster. If it lacks a page that changed locally after
