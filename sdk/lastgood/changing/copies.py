@@ -62,7 +62,7 @@ def _find_copied(
 
     # A path without its last step is that of the container, and the last step is the key or index within it.
     loaded_paths = {
-        path: origins.objects[id(owner)].path for path, owner in saved_objects if id(owner) in origins.objects
+        path: origins.objects[id(parent)].path for path, parent in saved_objects if id(parent) in origins.objects
     }
     mapping_paths = {path for path, _ in saved_objects}
     added_paths = {_path_at_load(path, loaded_paths) for path, _ in added_objects}

@@ -32,11 +32,11 @@ class Rebuilder:
     omits_defaults: bool
     """Whether to omit a field that the stored schema lacks, as long as it has its default value. If the field was
     renamed, saving the default would hide the value that is stored under the other name."""
-    is_versioned: bool
+    may_have_renamed_fields: bool
     """Whether an undeclared field may be a declared one that a newer schema has renamed, so that changing the latter
     is refused. False if a class without a codec may have saved the state; its fields can be replaced freely."""
     was_json: bool
-    visited: list[tuple[Path, Any]] = dataclasses.field(default_factory=list)
+    rebuilt_objects: list[tuple[Path, Any]] = dataclasses.field(default_factory=list)
     """All objects and dicts of the changed state."""
     differs_from_class: bool = False  # set once an undeclared field has been added, or a declared one omitted
 
@@ -73,7 +73,7 @@ class Rebuilder:
         return _as_float(stored_value, path) if self.was_json and type(value) is float else value
 
     def _rebuild_object(self, instance: Any, fields: dict[Any, Any], path: Path) -> dict[Any, Any]:
-        self.visited.append((path, instance))
+        self.rebuilt_objects.append((path, instance))
         rebuilt_fields = {}
         for key, value in fields.items():
             stored_key = key.value if isinstance(key, Enum) else key
@@ -81,8 +81,7 @@ class Rebuilder:
         origin = self.origins.objects.get(id(instance))
         if origin is None:
             return rebuilt_fields
-        # `origin.removed` holds the defaults of the declared fields that the stored schema lacks.
-        omitted_defaults = origin.removed.items() if self.omits_defaults else ()
+        omitted_defaults = origin.unstored_defaults.items() if self.omits_defaults else ()
         for name, default in omitted_defaults:
             if fields.get(name, default) == default:
                 rebuilt_fields.pop(name, None)
@@ -92,7 +91,7 @@ class Rebuilder:
                 raise Unsavable(
                     f"cannot change {location}: a newer codec has removed or renamed this field", path=location
                 )
-            elif self.is_versioned and origin.undeclared:
+            elif self.may_have_renamed_fields and origin.undeclared:
                 location = path_text((*path, name))
                 raise Unsavable(
                     f"cannot change {location}: the state's schema lacks this field, and may store it under "
