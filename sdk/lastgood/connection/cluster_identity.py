@@ -58,11 +58,11 @@ class ClusterIdentityCheck:
 
 
 _RECOVERY_COUNT_FIELD: Final = 1
-_ORIGINAL_KEY_FIELD: Final = 2
+_ORIGINAL_ID_FIELD: Final = 2
 
 
 def _split_identity(identity: str) -> list[str]:
-    """Returns the cluster's key (its unique ID), recovery count, original key and name, or four empty strings."""
+    """Returns the cluster's unique ID, recovery count, original ID and name, or four empty strings."""
     return identity.split(" ", 3) if " " in identity else ["", "", "", ""]
 
 
@@ -70,11 +70,11 @@ def _was_recovered(identity: str) -> bool:
     return _split_identity(identity)[_RECOVERY_COUNT_FIELD] > "0"
 
 
-def original_key(identity: str) -> str:
-    """Returns the key that a cluster shares with its successors, or an empty string if it is unknown."""
-    return _split_identity(identity)[_ORIGINAL_KEY_FIELD]
+def original_cluster_id(identity: str) -> str:
+    """Returns the ID that a cluster shares with its successors, or an empty string if it is unknown."""
+    return _split_identity(identity)[_ORIGINAL_ID_FIELD]
 
 
 def _describe(identity: str) -> str:
-    key, _, _, name = _split_identity(identity)
-    return f"{name} ({key})" if identity else "of an older release"
+    cluster_id, _, _, name = _split_identity(identity)
+    return f"{name} ({cluster_id})" if identity else "of an older release"

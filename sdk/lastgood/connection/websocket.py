@@ -49,7 +49,7 @@ class Frames:
         self._messages_in_aiohttp -= 1
 
     def feed(self, data: bytes, *, at_once: bool = True) -> None:
-        """Processes received bytes. If `at_once` is false, no message is delivered directly."""
+        """Processes received bytes. If `at_once` is false, all messages go through aiohttp."""
         if self._partial_header:
             data = self._partial_header + data
             self._partial_header = b""
