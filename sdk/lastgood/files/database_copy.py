@@ -16,7 +16,7 @@ from shutil import copyfileobj
 from typing import Final
 from urllib.parse import quote
 
-MAGIC: Final = b"SQLite format 3\0"
+SQLITE_MAGIC: Final = b"SQLite format 3\0"
 WAL_MODE_VERSIONS: Final = b"\x02\x02"  # bytes 18 and 19 of the header of a database with a write-ahead log
 F_SETLEASE: Final = 1024  # a Linux constant that some builds of Python lack
 LOG_SUFFIXES: Final = ("-wal", "-journal")
@@ -29,7 +29,7 @@ def read(path: str) -> None:
     """Writes the file to stdout."""
     with open(path, "rb", buffering=0) as file:
         header = os.pread(file.fileno(), 20, 0)
-        is_wal_database = header.startswith(MAGIC) and header.endswith(WAL_MODE_VERSIONS)
+        is_wal_database = header.startswith(SQLITE_MAGIC) and header.endswith(WAL_MODE_VERSIONS)
         if is_wal_database and os.fstat(file.fileno()).st_nlink > 1:  # the log may be next to another hard link
             has_sidecars = any(os.path.exists(os.path.realpath(path) + suffix) for suffix in SIDECAR_SUFFIXES)
             if not has_sidecars and is_open_for_writing(file.fileno()):
@@ -87,7 +87,7 @@ def remove_sidecars(path: str, *, replacement_is_database: bool) -> None:
     is_database = False
     if os.path.exists(path):
         with open(path, "rb", buffering=0) as file:
-            is_database = file.read(len(MAGIC)) == MAGIC
+            is_database = file.read(len(SQLITE_MAGIC)) == SQLITE_MAGIC
             if is_database and is_open_for_writing(file.fileno()):
                 raise OSError(_in_use_message(path))
     involves_database = is_database or replacement_is_database

@@ -1,4 +1,4 @@
-"""File operations that `os` lacks: complete writes, directory syncs, and in-place overwrites on btrfs."""
+"""File operations that `os` lacks: complete writes, directory syncs, and disabling copy-on-write on btrfs."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def write_at(fd: int, content: bytes, offset: int) -> int:
     return offset
 
 
-def write_through(fd: int, content: bytes, offset: int) -> None:
+def write_and_start_flush(fd: int, content: bytes, offset: int) -> None:
     """Writes all of `content` and, on Linux, starts flushing it to disk, which shortens the final sync.
 
     The data is not durable until that sync.

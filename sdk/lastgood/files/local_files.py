@@ -16,7 +16,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import BinaryIO, NamedTuple, cast
 
-from lastgood.files.database_copy import CHUNK_BYTES, LOG_SUFFIXES, MAGIC, SIDECAR_SUFFIXES
+from lastgood.files.database_copy import CHUNK_BYTES, LOG_SUFFIXES, SIDECAR_SUFFIXES, SQLITE_MAGIC
 from lastgood.linux import widen_pipe
 
 
@@ -29,7 +29,7 @@ class SourceFile(NamedTuple):
 
     @property
     def is_database(self) -> bool:
-        return self.file.peek(len(MAGIC)).startswith(MAGIC)  # type: ignore[attr-defined, no-any-return]
+        return self.file.peek(len(SQLITE_MAGIC)).startswith(SQLITE_MAGIC)  # type: ignore[attr-defined, no-any-return]
 
     @property
     def was_modified(self) -> bool:
@@ -106,5 +106,5 @@ def prepare_for_replacement(path: str | os.PathLike[str], leading_bytes: bytes =
     """
     path = os.path.realpath(path)
     if any(os.path.isfile(path + suffix) for suffix in ("", *SIDECAR_SUFFIXES)):
-        with _start_helper("clear", path, "database" if leading_bytes.startswith(MAGIC) else "other") as process:
+        with _start_helper("clear", path, "database" if leading_bytes.startswith(SQLITE_MAGIC) else "other") as process:
             _wait_for_helper(process, path)
