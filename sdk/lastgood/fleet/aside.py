@@ -1,4 +1,4 @@
-"""Records of steps that were *set aside* because a cluster can never execute them.
+"""Records of steps that were *set aside* (given up) because a cluster can never execute them.
 
 These records block nothing. They are reported until a user deletes them.
 

@@ -63,7 +63,7 @@ async def read_cluster_history(
                 return ClusterRow(row, details["undo"], details)
         return ClusterRow(row, None, {})
 
-    # `_fence` in steps.py assigns new epochs by a rollback of the prefix FLEET_KEYS, which matches no space. That is an
+    # `steps.py` assigns new epochs by a rollback of the prefix FLEET_KEYS, which matches no space. That is an
     # implementation detail, so its rows are omitted.
     return [part for part in map(identify_step, rows) if part.details.get("prefix") != FLEET_KEYS]
 

@@ -23,7 +23,7 @@ from lastgood.fleet import history
 from lastgood.fleet.steps import describe_pending_steps, merge_update_parts
 
 if TYPE_CHECKING:
-    from lastgood.fleet.clusters import Fleet, Member
+    from lastgood.fleet.clusters import ClusterClient, Fleet
 
 ROWS_MAX: Final = 1_000  # in one list of a response
 
@@ -56,7 +56,7 @@ async def list_deleted_spaces(fleet: Fleet, request: requests.ListDeletedSpaces)
 async def browse_spaces(fleet: Fleet, request: requests.BrowseSpaces) -> SpacesFound:
     end = request.from_ + request.limit
 
-    async def fetch_leading_rows(member: Member) -> SpacesFound:
+    async def fetch_leading_rows(member: ClusterClient) -> SpacesFound:
         page: SpacesFound = await member.stream.ask(replace(request, from_=0, limit=min(end, ROWS_MAX)))
         while len(page.spaces) < min(end, page.count):
             next_page = await member.stream.ask(replace(request, from_=len(page.spaces), limit=ROWS_MAX))
@@ -138,7 +138,7 @@ async def list_updates(fleet: Fleet, request: requests.ListUpdates) -> list[Upda
         cursor_update = await member.local_updates.get(local_id)
         cursor = (cursor_update.opened, request.before)
 
-    async def older_updates(member: Member) -> AsyncIterator[Update]:
+    async def older_updates(member: ClusterClient) -> AsyncIterator[Update]:
         async for local_update in iterate_listing(
             member.stream.ask, replace(request, before=None), "before", attrgetter("id")
         ):
