@@ -59,7 +59,7 @@ from lastgood.hotswap.job_thread import DONE, JobResult, JobThread, ResultCallba
 from lastgood.hotswap.loading import Code
 from lastgood.hotswap.state_sync import Health, StateSync, WayBack, is_transient, log_warning
 from lastgood.hotswap.swap import CapturedState, PreparedGame, Swap
-from lastgood.hotswap.swap_machine import Done, Event, Failed, Step, Ticked, TimeIsUp
+from lastgood.hotswap.swap_machine import Event, ProbationExpired, Step, StepFailed, StepSucceeded, TickSucceeded
 from lastgood.hotswap.tick_timings import TickTimings
 from lastgood.memento import Codec
 
@@ -269,9 +269,9 @@ class BaseHost(ABC, Generic[G]):
         if state_sync is not None:
             if end_s >= state_sync.next_check_at and not state_sync.enforce_invariant(game):
                 return None
-            if state_sync.after_tick is not None:
-                state_sync.after_tick.set(DONE)
-                state_sync.after_tick = None
+            if state_sync.tick_waiter is not None:
+                state_sync.tick_waiter.set(DONE)
+                state_sync.tick_waiter = None
         return result
 
     async def _call_on_probation(self, game: HostedGame, function: str, args: tuple[Any, ...]) -> JobResult | None:
@@ -303,7 +303,7 @@ class BaseHost(ABC, Generic[G]):
             result = await self._run_job_blocking_loop(timed_call, limits.tick_s, block_s, swap)
         except BaseException:
             self._abandon_job_thread()
-            self._report_event(Failed("a tick was cancelled", reason=Reason.CANCELLED))
+            self._report_event(StepFailed("a tick was cancelled", reason=Reason.CANCELLED))
             raise
         if self._game is not game:
             return None  # the old version was restored meanwhile, which discarded the effects of this call
@@ -323,10 +323,10 @@ class BaseHost(ABC, Generic[G]):
             self._report_result(result, function, limits.tick_s, reason)
         elif function != "tick":
             swap.uncounted_calls += 1
-            self._report_event(Done())  # wakes `_wait_for_probation`, which decides whether such calls count
+            self._report_event(StepSucceeded())  # wakes `_wait_for_probation`, which decides whether such calls count
             return result
         elif self._check_tick_budget(swap, start_s, end_s):
-            self._report_event(Ticked())
+            self._report_event(TickSucceeded())
             return result
         await self._roll_back_guard(limits.guard_s)
         return None
@@ -338,7 +338,7 @@ class BaseHost(ABC, Generic[G]):
         if tick_s is None:
             return True
         message = f"ticks take {tick_s * 1000:.1f} ms, but their budget is {(swap.budget_s or 0) * 1000:.1f} ms"
-        self._report_event(Failed(message, reason=Reason.SLOW))
+        self._report_event(StepFailed(message, reason=Reason.SLOW))
         return False
 
     def _unload(self, code: Code | None) -> None:
@@ -409,10 +409,10 @@ class BaseHost(ABC, Generic[G]):
     ) -> None:
         """Reports the result of a step to the state machine of the swap. None means that the step timed out."""
         if result is None:
-            self._report_event(Failed(f"{step_name} did not finish within {limit_s:g} s", reason=Reason.HANG))
+            self._report_event(StepFailed(f"{step_name} did not finish within {limit_s:g} s", reason=Reason.HANG))
             return
         if not result.ok:
-            self._report_event(Failed(format_error(result.value), format_traceback(result.value), reason))
+            self._report_event(StepFailed(format_error(result.value), format_traceback(result.value), reason))
             return
         swap = self._current_swap
         if swap is not None and isinstance(result.value, PreparedGame):
@@ -420,7 +420,7 @@ class BaseHost(ABC, Generic[G]):
             new_code = result.value.game.code
             if new_code is not swap.source:
                 self._owned_code.add(new_code)
-        self._report_event(Done())
+        self._report_event(StepSucceeded())
 
     def _report_event(self, event: Event) -> None:
         """Passes an event to the state machine of the swap.
@@ -480,9 +480,9 @@ class BaseHost(ABC, Generic[G]):
                     await self._wait_for_probation(swap)
         except BaseException:
             is_own_job = machine.phase is not Phase.PROBATION  # during probation, a running job belongs to a tick
-            self._report_event(Failed("the swap was cancelled", reason=Reason.CANCELLED))
+            self._report_event(StepFailed("the swap was cancelled", reason=Reason.CANCELLED))
             # The phase CONFIRMING ignores cancellations. No confirmation is in flight here, so it is safe to fail it.
-            self._report_event(Failed("the swap was cancelled before it was confirmed"))
+            self._report_event(StepFailed("the swap was cancelled before it was confirmed"))
             if is_own_job:
                 self._abandon_job_thread()
             raise
@@ -568,11 +568,11 @@ class BaseHost(ABC, Generic[G]):
         limit_s = self._limits.probation_s
         while not self._has_ticked and swap.uncounted_calls:
             swap.uncounted_calls -= 1
-            self._report_event(Ticked())
+            self._report_event(TickSucceeded())
         if elapsed_s < limit_s or machine.phase is not Phase.PROBATION:
             return
         if machine.ticks:
-            self._report_event(TimeIsUp())
+            self._report_event(ProbationExpired())
             return
         if swap.uncounted_calls:
             # The swap fails as unused, but the old version should keep the effects of the other calls. That is
@@ -580,13 +580,13 @@ class BaseHost(ABC, Generic[G]):
             has_custom_guard = self._guard_factory is not None and self._state_sync is None
             can_keep_effects = not swap.migrated and not has_custom_guard
             if can_keep_effects and (old_game := swap.copy_to_old_version(swap.candidate)) is not None:
-                swap.old_game = old_game if self._state_sync is None else self._state_sync.adopt(old_game)
+                swap.old_game = old_game if self._state_sync is None else self._state_sync.prepare_to_resume(old_game)
             else:
                 limit_s = PROBATION_FACTOR_MAX * limit_s
                 if elapsed_s < limit_s:
                     return
                 swap.warnings.append(f"the effects of {swap.uncounted_calls} calls are lost")
-        self._report_event(Failed(f"0 ticks were made in {limit_s:g} s", reason=Reason.UNUSED))
+        self._report_event(StepFailed(f"0 ticks were made in {limit_s:g} s", reason=Reason.UNUSED))
 
     async def _end_swap(self, swap: Swap) -> Outcome:
         """Rolls back the guard after a failure, unloads the unused version, and frees the host for the next swap."""

@@ -15,7 +15,7 @@ from lastgood.hotswap.game import Running
 from lastgood.hotswap.job_thread import JobResult
 from lastgood.hotswap.loading import Code
 from lastgood.hotswap.state_sync import WayBack
-from lastgood.hotswap.swap_machine import Failed
+from lastgood.hotswap.swap_machine import StepFailed
 
 T = TypeVar("T")
 CLOSE_TIMEOUT_S: Final = 5.0
@@ -161,7 +161,7 @@ class Host(BaseHost[Guard]):
         With a room it saves for the last time, and raises LastgoodError if that fails.
         """
         self._closed = True
-        self._report_event(Failed("the host was closed", reason=Reason.CANCELLED))
+        self._report_event(StepFailed("the host was closed", reason=Reason.CANCELLED))
         try:
             await self._stop_state_sync()
         finally:

@@ -33,7 +33,7 @@ class ResultFuture(Protocol):
         """Returns the result, or None after a timeout."""
 
 
-class Abandoned(BaseException):
+class JobAbandoned(BaseException):
     """Raised inside a hanging job, to end it if it runs Python code."""
 
 
@@ -64,7 +64,7 @@ class JobThread:
                     return
                 on_result(result)
                 del item, job, on_result, result  # an idle thread must not keep them in memory
-        except Abandoned:
+        except JobAbandoned:
             pass
 
     @property
@@ -81,4 +81,6 @@ class JobThread:
         self.abandoned = True
         self._jobs.put(None)
         if self._thread.ident is not None and self._thread.is_alive():
-            ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(self._thread.ident), ctypes.py_object(Abandoned))
+            ctypes.pythonapi.PyThreadState_SetAsyncExc(
+                ctypes.c_ulong(self._thread.ident), ctypes.py_object(JobAbandoned)
+            )

@@ -66,11 +66,11 @@ class Lineage(msgspec.Struct, frozen=True, array_like=True):
     None in a lineage that release 0.6.0 saved."""
     migrated_by: str = ""
     """Name of that version; empty if it has none."""
-    replaces: tuple[bytes, ...] = ()
+    mentioned_digests: tuple[bytes, ...] = ()
     """Short digests of the strings in that version's `migrate`, which include the names of older versions."""
-    is_mixed: bool = False
+    has_mixed_shape: bool = False
     """Whether an older version may have undone a part of `shape`."""
-    had_count: bool = False
+    ever_had_count: bool = False
     """Whether a host has saved the state with the field `migrations_applied`."""
     doubt: str = ""
     """Why `shape` may be wrong. It is reported when `migrate` is next run or skipped."""

@@ -22,7 +22,7 @@ from lastgood.hotswap.core import Phase, Reason
 class Step(StrEnum):
     """The next action for the host.
 
-    It executes INSTALL and RESTORE immediately. After any other step, it reports `Done` or `Failed`.
+    It executes INSTALL and RESTORE immediately. After any other step, it reports `StepSucceeded` or `StepFailed`.
     """
 
     LOAD = "load"
@@ -37,22 +37,22 @@ class Step(StrEnum):
 
 
 @dataclass(frozen=True)
-class Done:
+class StepSucceeded:
     """The current step has succeeded."""
 
 
 @dataclass(frozen=True)
-class Ticked:
+class TickSucceeded:
     """The new version has made a tick, and its invariant holds."""
 
 
 @dataclass(frozen=True)
-class TimeIsUp:
+class ProbationExpired:
     """The probation has reached its time limit with at least one successful tick."""
 
 
 @dataclass(frozen=True)
-class Failed:
+class StepFailed:
     """The current step or tick has failed. Without a `reason`, the reason follows from the phase."""
 
     message: str
@@ -60,7 +60,7 @@ class Failed:
     reason: Reason | None = None
 
 
-Event = Done | Ticked | TimeIsUp | Failed
+Event = StepSucceeded | TickSucceeded | ProbationExpired | StepFailed
 
 TRANSITIONS: Final[dict[Phase, tuple[Phase, Step | None]]] = {
     Phase.LOADING: (Phase.MIGRATING, Step.MIGRATE),
@@ -69,7 +69,7 @@ TRANSITIONS: Final[dict[Phase, tuple[Phase, Step | None]]] = {
     Phase.SWITCHING: (Phase.PROBATION, Step.INSTALL),
     Phase.CONFIRMING: (Phase.LIVE, None),
 }
-"""The phase and the step that follow `Done` in each phase."""
+"""The phase and the step that follow `StepSucceeded` in each phase."""
 FAILURE_REASONS: Final = {
     Phase.LOADING: Reason.IMPORT,
     Phase.MIGRATING: Reason.MIGRATION,
@@ -100,21 +100,21 @@ class SwapMachine:
         """Takes an event, and returns the next step, if any."""
         if self.ended:
             return None
-        if isinstance(event, Failed):
+        if isinstance(event, StepFailed):
             return self._handle_failure(event)
         step = None
-        if isinstance(event, Done) and self.phase in TRANSITIONS:
+        if isinstance(event, StepSucceeded) and self.phase in TRANSITIONS:
             self.phase, step = TRANSITIONS[self.phase]
-        elif isinstance(event, Ticked | TimeIsUp) and self.phase is Phase.PROBATION:
-            if isinstance(event, Ticked):
+        elif isinstance(event, TickSucceeded | ProbationExpired) and self.phase is Phase.PROBATION:
+            if isinstance(event, TickSucceeded):
                 self.ticks += 1
-            if self.ticks == self._probation_ticks or isinstance(event, TimeIsUp):
+            if self.ticks == self._probation_ticks or isinstance(event, ProbationExpired):
                 self.phase = Phase.CONFIRMING
                 step = Step.CONFIRM
         self.ended_in = self.phase
         return step
 
-    def _handle_failure(self, event: Failed) -> Step | None:
+    def _handle_failure(self, event: StepFailed) -> Step | None:
         reason = event.reason or FAILURE_REASONS.get(self.phase)
         if reason is None:
             return None

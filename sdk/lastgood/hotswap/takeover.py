@@ -3,9 +3,8 @@
 `plan_takeover` is a pure function of the state's lineage, so swaps, starts and rollbacks all decide in the same way.
 
 The *lineage* (see `lineage.py`) lists the versions of the user's code that have run the state, oldest first. In this
-module, `position` is the index of the incoming version in that list, or None if it is not listed. A version is *behind*
-if it is older than the last migration of the state. The *shape* of a state is the structure that a version expects, and
-a *doubt* is a reason why the recorded shape may be wrong.
+module, `position` is the index of the incoming version in that list, or None if it is not listed. The *shape* of a
+state is the structure that a version expects, and a *doubt* is a reason why the recorded shape may be wrong.
 """
 
 from __future__ import annotations
@@ -19,8 +18,8 @@ from msgspec.structs import replace
 from lastgood.hotswap.lineage import NAME_CHARS_MAX, VERSIONS_MAX, Lineage, VersionIdentity, digest
 
 NUMBERED_NAME: Final = re.compile(r"(?P<prefix>\D*)(?P<numbers>\d{1,18}(?:[._-]\d{1,18})*)")
-REPLACES_MAX: Final = 32  # the number of digests in `Lineage.replaces`
-REPLACES_DIGEST_BYTES: Final = 4
+MENTIONED_DIGESTS_MAX: Final = 32  # the number of digests in `Lineage.mentioned_digests`
+SHORT_DIGEST_BYTES: Final = 4
 
 
 @dataclass(frozen=True)
@@ -117,26 +116,32 @@ def _with_doubt_reported(attempt: Attempt) -> Attempt:
 
 def _list_attempts(saved: Lineage, incoming: IncomingVersion, position: int | None) -> list[Attempt]:
     mentioned_names = incoming.identity.strings
-    is_behind = _is_behind(saved, incoming, position)
+    predates_migration = _predates_last_migration(saved, incoming, position)
     newest = saved.shape or None
     from_last_run = Origin(saved.last_run, saved.last_run, newest)
-    from_shape = from_last_run if saved.is_mixed else Origin(saved.shape, saved.last_run, newest)
+    from_shape = from_last_run if saved.has_mixed_shape else Origin(saved.shape, saved.last_run, newest)
 
     def attempt_keeping_shape(origin: Origin | None) -> Attempt:
         new_lineage = _record_older_version(saved, incoming, position)
-        may_be_mixed = new_lineage.is_mixed or is_behind is None
-        return Attempt(origin, replace(new_lineage, is_mixed=may_be_mixed), replace(new_lineage, is_mixed=True))
+        may_be_mixed = new_lineage.has_mixed_shape or predates_migration is None
+        return Attempt(
+            origin, replace(new_lineage, has_mixed_shape=may_be_mixed), replace(new_lineage, has_mixed_shape=True)
+        )
 
     def attempt_migration(origin: Origin) -> Attempt:
         new_lineage = _record_migration(saved, incoming, position)
-        if is_behind and not origin.certain:  # the newer migrations may still be in effect
-            newer_migration = {"shape": saved.shape, "migrated_by": saved.migrated_by, "replaces": saved.replaces}
+        if predates_migration and not origin.certain:  # the newer migrations may still be in effect
+            newer_migration = {
+                "shape": saved.shape,
+                "migrated_by": saved.migrated_by,
+                "mentioned_digests": saved.mentioned_digests,
+            }
             new_lineage = replace(
-                new_lineage, **newer_migration, migrated_position=len(new_lineage.versions), is_mixed=True
+                new_lineage, **newer_migration, migrated_position=len(new_lineage.versions), has_mixed_shape=True
             )
         return Attempt(origin, new_lineage, new_lineage)
 
-    if is_behind is False:
+    if predates_migration is False:
         new_lineage = _record_matching_version(saved, incoming, position)
         without_migrate = Attempt(None, new_lineage, new_lineage)
     else:
@@ -144,18 +149,19 @@ def _list_attempts(saved: Lineage, incoming: IncomingVersion, position: int | No
     if not (incoming.has_migrate and incoming.may_migrate):
         return [without_migrate]
     if position is None:
-        if is_behind and from_shape.from_version not in mentioned_names:  # this `migrate` was written for older states
+        if predates_migration and from_shape.from_version not in mentioned_names:
+            # This `migrate` was written for older states.
             return [attempt_keeping_shape(from_shape)]
         return [attempt_migration(origin) for origin in dict.fromkeys([from_shape, from_last_run])]
     # The version has run this state before. Only a `migrate` that names a newer version can convert back from it.
-    is_downgrade = position != saved.last_run_position and (is_behind or position < saved.last_run_position)
+    is_downgrade = position != saved.last_run_position and (predates_migration or position < saved.last_run_position)
     if is_downgrade and from_shape.from_version in mentioned_names:
         return [attempt_migration(from_shape)]
     if position < saved.last_run_position and saved.last_run in mentioned_names:
         return [attempt_migration(from_last_run)]
     if position > saved.last_run_position and incoming.has_newer_fields and from_shape == from_last_run:
         return [attempt_migration(from_last_run)]
-    return [without_migrate, attempt_migration(from_shape if is_behind else from_last_run)]
+    return [without_migrate, attempt_migration(from_shape if predates_migration else from_last_run)]
 
 
 def first_lineage(incoming: IncomingVersion) -> Lineage:
@@ -177,13 +183,13 @@ def _fill_missing_fields(saved: Lineage) -> Lineage:
         return saved
     last_position = len(saved.versions) - 1
     if saved.last_run_position < last_position:
-        return replace(saved, migrated_position=last_position, is_mixed=True)
+        return replace(saved, migrated_position=last_position, has_mixed_shape=True)
     name_digest, _ = saved.versions[last_position]
     name = saved.last_run if name_digest == digest(saved.last_run) else ""
     return replace(saved, shape=saved.last_run, migrated_position=last_position, migrated_by=name)
 
 
-def _is_behind(saved: Lineage, incoming: IncomingVersion, position: int | None) -> bool | None:
+def _predates_last_migration(saved: Lineage, incoming: IncomingVersion, position: int | None) -> bool | None:
     """Returns whether a version is older than the last migration of the state. Returns None if that is unknown."""
     migrated_position = _migrated_position(saved)
     if position is not None:
@@ -199,7 +205,7 @@ def _is_older(saved: Lineage, incoming: IncomingVersion) -> bool | None:
     if _migrated_position(saved) < 0 and not saved.migrated_by:
         return False
     name = incoming.identity.name
-    is_mentioned_by_migration = name != saved.migrated_by and _short_digest(name) in saved.replaces
+    is_mentioned_by_migration = name != saved.migrated_by and _short_digest(name) in saved.mentioned_digests
     if incoming.has_older_codec or is_mentioned_by_migration:
         return True
     incoming_match = NUMBERED_NAME.fullmatch(name)
@@ -241,10 +247,12 @@ def _record_matching_version(saved: Lineage, incoming: IncomingVersion, position
             # Numbered versions are ordered by their numbers, so no digests need to be stored for them.
             is_numbered = NUMBERED_NAME.fullmatch(incoming.identity.name)
             strings = () if is_numbered else sorted(incoming.identity.strings - {""}, key=_by_length)
-            replaces = tuple(map(_short_digest, strings[:REPLACES_MAX]))
+            mentioned_digests = tuple(map(_short_digest, strings[:MENTIONED_DIGESTS_MAX]))
             name = incoming.identity.name[:NAME_CHARS_MAX]
-            saved = replace(saved, migrated_position=position, migrated_by=name, replaces=replaces)
-    return _record_last_run(replace(saved, shape=incoming.version[:NAME_CHARS_MAX], is_mixed=False), incoming, position)
+            saved = replace(saved, migrated_position=position, migrated_by=name, mentioned_digests=mentioned_digests)
+    return _record_last_run(
+        replace(saved, shape=incoming.version[:NAME_CHARS_MAX], has_mixed_shape=False), incoming, position
+    )
 
 
 def _record_migration(saved: Lineage, incoming: IncomingVersion, position: int | None) -> Lineage:
@@ -289,7 +297,7 @@ def _lineage_entry(incoming: IncomingVersion) -> tuple[bytes, bytes]:
 
 
 def _short_digest(text: str) -> bytes:
-    return digest(text)[:REPLACES_DIGEST_BYTES]
+    return digest(text)[:SHORT_DIGEST_BYTES]
 
 
 def _by_length(text: str) -> tuple[int, str]:

@@ -17,7 +17,7 @@ from lastgood.hotswap.game import Running
 from lastgood.hotswap.job_thread import JobResult, JobThread
 from lastgood.hotswap.loading import Code
 from lastgood.hotswap.state_sync import WayBack
-from lastgood.hotswap.swap_machine import Failed
+from lastgood.hotswap.swap_machine import StepFailed
 
 T = TypeVar("T")
 Guard = AbstractContextManager[Any]
@@ -163,7 +163,7 @@ class ThreadHost(BaseHost[Guard]):
         With a room it saves for the last time, and raises LastgoodError if that fails.
         """
         self._closed = True
-        self._report_event(Failed("the host was closed", reason=Reason.CANCELLED))
+        self._report_event(StepFailed("the host was closed", reason=Reason.CANCELLED))
         _run_blocking(self._stop_state_sync())
 
     def take_back(self) -> WayBack:

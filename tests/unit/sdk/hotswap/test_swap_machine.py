@@ -7,26 +7,34 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from lastgood.hotswap.core import Phase, Reason
-from lastgood.hotswap.swap_machine import TRANSITIONS, Done, Event, Failed, Step, SwapMachine, Ticked
+from lastgood.hotswap.swap_machine import (
+    TRANSITIONS,
+    Event,
+    Step,
+    StepFailed,
+    StepSucceeded,
+    SwapMachine,
+    TickSucceeded,
+)
 
-BOOM = Failed("boom", "trace")
-HUNG = Failed("slow", reason=Reason.HANG)
+BOOM = StepFailed("boom", "trace")
+HUNG = StepFailed("slow", reason=Reason.HANG)
 
 
 def at(phase: Phase, ticks: int = 3) -> SwapMachine:
     """A machine that got to the phase without trouble."""
     machine = SwapMachine(ticks)
     while machine.phase is not phase:
-        machine.handle(Ticked() if machine.phase is Phase.PROBATION else Done())
+        machine.handle(TickSucceeded() if machine.phase is Phase.PROBATION else StepSucceeded())
     return machine
 
 
 def test_successful_swap_passes_through_all_phases() -> None:
     machine = SwapMachine(2)
-    assert [machine.handle(Done()) for _ in range(4)] == [Step.MIGRATE, Step.CHECK, Step.SWITCH, Step.INSTALL]
-    assert machine.phase is Phase.PROBATION and machine.handle(Done()) is None
-    assert [machine.handle(Ticked()) for _ in range(3)] == [None, Step.CONFIRM, None] and machine.ticks == 2
-    assert machine.handle(Done()) is None and machine.phase is Phase.LIVE and machine.reason is None
+    assert [machine.handle(StepSucceeded()) for _ in range(4)] == [Step.MIGRATE, Step.CHECK, Step.SWITCH, Step.INSTALL]
+    assert machine.phase is Phase.PROBATION and machine.handle(StepSucceeded()) is None
+    assert [machine.handle(TickSucceeded()) for _ in range(3)] == [None, Step.CONFIRM, None] and machine.ticks == 2
+    assert machine.handle(StepSucceeded()) is None and machine.phase is Phase.LIVE and machine.reason is None
 
 
 @pytest.mark.parametrize(
@@ -61,13 +69,13 @@ def test_hang_rolls_back_in_every_phase(phase: Phase) -> None:
 @pytest.mark.parametrize("reason", [Reason.TICK, Reason.INVARIANT])
 def test_failed_tick_restores_the_old_version(reason: Reason) -> None:
     machine = at(Phase.PROBATION)
-    machine.handle(Ticked())
-    assert machine.handle(Failed("boom", "trace", reason)) is Step.RESTORE
+    machine.handle(TickSucceeded())
+    assert machine.handle(StepFailed("boom", "trace", reason)) is Step.RESTORE
     assert (machine.reason, machine.ticks, machine.trace) == (reason, 1, "trace")
 
 
 def test_cancellation_is_ignored_only_during_confirmation() -> None:
-    stop = Failed("closed", reason=Reason.CANCELLED)
+    stop = StepFailed("closed", reason=Reason.CANCELLED)
     assert at(Phase.CHECKING).handle(stop) is None
     assert at(Phase.PROBATION).handle(stop) is Step.RESTORE
     confirming = at(Phase.CONFIRMING)
@@ -75,7 +83,14 @@ def test_cancellation_is_ignored_only_during_confirmation() -> None:
 
 
 EVENTS = st.sampled_from(
-    [Done(), Ticked(), BOOM, HUNG, Failed("t", reason=Reason.TICK), Failed("late", reason=Reason.UNUSED)]
+    [
+        StepSucceeded(),
+        TickSucceeded(),
+        BOOM,
+        HUNG,
+        StepFailed("t", reason=Reason.TICK),
+        StepFailed("late", reason=Reason.UNUSED),
+    ]
 )
 
 
