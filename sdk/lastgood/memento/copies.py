@@ -28,7 +28,7 @@ EXCLUDED_CONTAINER_TYPES: Final = (dict, list, tuple, set, deque)  # searched wi
 REFERENCE_DEPTH_MAX: Final = 4  # how deeply an excluded field is searched for references to saved objects
 
 
-def excluded_by(codec: Codec[Any]) -> Collection[str]:
+def excluded_fields_of(codec: Codec[Any]) -> Collection[str]:
     return getattr(codec, "_excluded", ())
 
 
@@ -82,14 +82,14 @@ class ReferenceRestorer:
     """
 
     def __init__(self, source_codec: Codec[Any], codec: Codec[Any]) -> None:
-        self._excluded = set(excluded_by(source_codec)).intersection(excluded_by(codec))
+        self._excluded = set(excluded_fields_of(source_codec)).intersection(excluded_fields_of(codec))
         self._new_names_by_class: dict[str, dict[str, str]] = getattr(
             getattr(codec, "_renames", None), "new_names_by_class", {}
         )
         self._copies_by_id: dict[int, Any] = {}
         self._shared_ids: set[int] | None = None
         self._fields: dict[type, dict[str, Any]] = {}
-        self._excluded_fields: list[tuple[str, Any, Any]] = []  # "Class.field", original value, owner in the copy
+        self._excluded_fields: list[tuple[str, Any, Any]] = []  # "Class.field", original value, parent in the copy
         self._carried_values: list[tuple[str, Any]] = []
         self.names_of_reset_fields: set[str] = set()
         """Excluded fields that are not carried, because their objects belong to the old code and the old state."""
@@ -173,9 +173,9 @@ class ReferenceRestorer:
         }
         old_ids = set(new_ids_by_old)
         new_ids = set(new_ids_by_old.values())
-        for qualified_name, value, owner in self._excluded_fields:
+        for qualified_name, value, parent in self._excluded_fields:
             _, _, name = qualified_name.partition(".")
-            own_value = getattr(owner, name, None)
+            own_value = getattr(parent, name, None)
             is_from_old_code = f"{getattr(value, '__module__', '')}.".startswith(f"{replaced_module}.")
             if own_value is not None:
                 if type(own_value) in SCALAR_TYPES:
@@ -184,13 +184,13 @@ class ReferenceRestorer:
                     has_content = length_hint(own_value) > 0 or _refers_to_any(own_value, new_ids)
                 if is_from_old_code:
                     continue
-                if has_content and own_value is not self._fields_by_name(type(owner))[name].default:
+                if has_content and own_value is not self._fields_by_name(type(parent))[name].default:
                     continue
             if is_from_old_code and id(value) not in old_ids and _refers_to_any(value, old_ids):
                 self.names_of_reset_fields.add(qualified_name)
                 continue
             value = self._redirect_to_copies(value, REFERENCE_DEPTH_MAX)
-            set_field(owner, name, value)
+            set_field(parent, name, value)
             if type(value) not in SCALAR_TYPES:
                 self._carried_values.append((qualified_name, value))
 
@@ -235,7 +235,7 @@ def _refers_to_any(value: Any, ids: set[int]) -> bool:
 
 def clone_state(state: Any, codec: Codec[Any]) -> Any:
     """Copies a state that cannot be packed. The copy refers to the original excluded and uncopyable values."""
-    excluded_names = excluded_by(codec)
+    excluded_names = excluded_fields_of(codec)
     memo = dict[int, Any]()  # `deepcopy` shares an object that is mapped to itself
     containers, _ = _walk_containers(state)
     for container in containers:
@@ -258,9 +258,9 @@ def clone_state(state: Any, codec: Codec[Any]) -> Any:
     return copy.deepcopy(state, memo)
 
 
-def set_field(owner: Any, name: str, value: Any) -> None:
+def set_field(parent: Any, name: str, value: Any) -> None:
     """Sets a field, even if the class is frozen."""
-    if isinstance(owner, msgspec.Struct):
-        msgspec.structs.force_setattr(owner, name, value)
+    if isinstance(parent, msgspec.Struct):
+        msgspec.structs.force_setattr(parent, name, value)
     else:
-        object.__setattr__(owner, name, value)
+        object.__setattr__(parent, name, value)

@@ -78,7 +78,7 @@ class Memento(msgspec.Struct, frozen=True, kw_only=True):
 
     def __post_init__(self) -> None:
         """Raises ValueError for an invalid name or version, Unsavable above MEMENTO_BYTES_MAX."""
-        check_identity(self.schema, self.version, self.reads_from)
+        check_name_and_versions(self.schema, self.version, self.reads_from)
         if len(self.fingerprint) != FINGERPRINT_BYTES:
             raise ValueError(f"the fingerprint has {len(self.fingerprint)} bytes, expected {FINGERPRINT_BYTES}")
         if len(self) > MEMENTO_BYTES_MAX:
@@ -140,7 +140,7 @@ def encode_memento_header(memento: Memento, crc_of: Crc32 = crc32) -> bytes:
     return b"".join((header, crc32(header).to_bytes(4, "big"), name))
 
 
-def check_identity(schema: str, version: int, reads_from: int) -> None:
+def check_name_and_versions(schema: str, version: int, reads_from: int) -> None:
     """Raises ValueError if the name or a version of a schema is out of bounds."""
     for number in (version, reads_from):
         if not isinstance(number, int):
@@ -161,7 +161,7 @@ def check_payload(header: bytes, payload: bytes | memoryview, crc_of: Crc32) -> 
     """Raises DamagedMemento unless the payload has the length and the checksum that `header` declares."""
     size = memento_size(header)
     if len(header) + len(payload) != size:
-        raise DamagedMemento(f"a memento of {size} bytes ends after {len(header) + len(payload)}")
+        raise DamagedMemento(f"a memento of {size} bytes ends after {len(header) + len(payload)} bytes")
     payload_crc = FIXED_HEADER.unpack_from(header)[-2]
     if crc_of(payload, crc_of(header[FIXED_HEADER_BYTES:])) != payload_crc:
         raise DamagedMemento(f"checksum mismatch in a memento of {size} bytes")

@@ -29,12 +29,12 @@ Column: TypeAlias = list[Any]
 Extractor: TypeAlias = Callable[[Column], Column]
 
 
-class Proof:
+class RoundTripProof:
     """The classes that values of one declared type may have, and how to extract and check their children."""
 
     def __init__(self, *classes: type) -> None:
         self.classes = set(classes)
-        self.children: list[tuple[Extractor, Proof]] = []
+        self.children: list[tuple[Extractor, RoundTripProof]] = []
 
 
 SCALAR_TYPES: Final[dict[type, type]] = {
@@ -57,7 +57,7 @@ COLLECTION_TYPES: Final[dict[type, type]] = {
 }
 
 
-def build_proof(node: inspect.Type, class_proofs: dict[type, Proof] | None = None) -> Proof | None:
+def build_proof(node: inspect.Type, class_proofs: dict[type, RoundTripProof] | None = None) -> RoundTripProof | None:
     """Builds the proof for a type, or returns None if only decoding can check it.
 
     `class_proofs` holds the classes visited so far, which allows recursive types.
@@ -68,29 +68,31 @@ def build_proof(node: inspect.Type, class_proofs: dict[type, Proof] | None = Non
     if isinstance(node, inspect.StructType | inspect.DataclassType):
         return _class_proof(node, class_proofs)
     if isinstance(node, inspect.EnumType):
-        return None if issubclass(node.cls, Flag) else Proof(node.cls)
+        return None if issubclass(node.cls, Flag) else RoundTripProof(node.cls)
     constraint_names = [name for name in node.__struct_fields__ if name not in ("item_type", "key_type", "value_type")]
     if any(getattr(node, name) is not None for name in constraint_names):
         return None
     if type(node) in SCALAR_TYPES:
-        return Proof(SCALAR_TYPES[type(node)])
+        return RoundTripProof(SCALAR_TYPES[type(node)])
     if isinstance(node, inspect.DictType):
         key_proof = build_proof(node.key_type, class_proofs)
         if key_proof is None or key_proof.children:
             return None
         if key_proof.classes == {str}:
-            return _add_children(Proof(dict), [(_values_with_string_keys, node.value_type)], class_proofs)
-        return _add_children(Proof(dict), [(_keys, node.key_type), (_values, node.value_type)], class_proofs)
+            return _add_children(RoundTripProof(dict), [(_values_with_string_keys, node.value_type)], class_proofs)
+        return _add_children(RoundTripProof(dict), [(_keys, node.key_type), (_values, node.value_type)], class_proofs)
     if type(node) in COLLECTION_TYPES:
-        return _add_children(Proof(COLLECTION_TYPES[type(node)]), [(_items, node.item_type)], class_proofs)  # type: ignore[attr-defined]
+        return _add_children(RoundTripProof(COLLECTION_TYPES[type(node)]), [(_items, node.item_type)], class_proofs)  # type: ignore[attr-defined]
     return None
 
 
-def _union_proof(proofs: list[Proof | None], class_proofs: dict[type, Proof]) -> Proof | None:
+def _union_proof(
+    proofs: list[RoundTripProof | None], class_proofs: dict[type, RoundTripProof]
+) -> RoundTripProof | None:
     """Combines the proofs of a union's members. A member that has children may only be combined with None."""
     if None in proofs:
         return None
-    union = Proof(*chain.from_iterable(member.classes for member in proofs if member is not None))
+    union = RoundTripProof(*chain.from_iterable(member.classes for member in proofs if member is not None))
     for member in proofs:
         # The proof of a recursive class is still incomplete here, so its list of children is shared, not copied.
         if member is not None and (member.children or member in class_proofs.values()):
@@ -99,7 +101,9 @@ def _union_proof(proofs: list[Proof | None], class_proofs: dict[type, Proof]) ->
     return union
 
 
-def _class_proof(node: inspect.StructType | inspect.DataclassType, class_proofs: dict[type, Proof]) -> Proof | None:
+def _class_proof(
+    node: inspect.StructType | inspect.DataclassType, class_proofs: dict[type, RoundTripProof]
+) -> RoundTripProof | None:
     cls = node.cls
     if cls in class_proofs:
         return class_proofs[cls]
@@ -107,13 +111,13 @@ def _class_proof(node: inspect.StructType | inspect.DataclassType, class_proofs:
         return None
     if dataclasses.is_dataclass(cls) and not all(field.init for field in dataclasses.fields(cls)):
         return None
-    class_proofs[cls] = proof = Proof(cls)
+    class_proofs[cls] = proof = RoundTripProof(cls)
     return _add_children(proof, [(_field_extractor(field.name), field.type) for field in node.fields], class_proofs)
 
 
 def _add_children(
-    parent: Proof, children: list[tuple[Extractor, inspect.Type]], class_proofs: dict[type, Proof]
-) -> Proof | None:
+    parent: RoundTripProof, children: list[tuple[Extractor, inspect.Type]], class_proofs: dict[type, RoundTripProof]
+) -> RoundTripProof | None:
     for extract, node in children:
         proof = build_proof(node, class_proofs)
         if proof is None:
@@ -158,9 +162,9 @@ def split_into_columns(values: Column) -> list[Column]:
     return [values[start : start + COLUMN_VALUES_MAX] for start in range(0, len(values), COLUMN_VALUES_MAX)]
 
 
-def prove(value: Any, proof: Proof) -> Iterator[bool | None]:
+def prove_round_trip(value: Any, proof: RoundTripProof) -> Iterator[bool | None]:
     """Periodically yields None so that the caller can pause, and finally yields whether the proof holds for `value`."""
-    pending: list[tuple[int, Extractor, Column, Proof]] = [(0, list, [value], proof)]
+    pending: list[tuple[int, Extractor, Column, RoundTripProof]] = [(0, list, [value], proof)]
     values_since_yield = 0
     while pending:
         depth, extract, parents, proof = pending.pop()
@@ -190,7 +194,7 @@ def prove(value: Any, proof: Proof) -> Iterator[bool | None]:
     yield True
 
 
-def _are_exact_floats(column: Column, classes: set[type], proof: Proof) -> bool:
+def _are_exact_floats(column: Column, classes: set[type], proof: RoundTripProof) -> bool:
     """Whether all values of an undeclared type are integers that a float holds exactly."""
     if float not in proof.classes or not classes <= proof.classes | {int}:
         return False

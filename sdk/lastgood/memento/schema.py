@@ -100,8 +100,8 @@ def _walk(
         return
     yield path, node, field
     for step, child in child_types(node):
-        owner = f"{node.cls.__name__}{step}" if isinstance(node, OBJECT_NODES) else field
-        yield from _walk(child, path + step, owner, (*ancestor_ids, id(node)))
+        enclosing_field = f"{node.cls.__name__}{step}" if isinstance(node, OBJECT_NODES) else field
+        yield from _walk(child, path + step, enclosing_field, (*ancestor_ids, id(node)))
 
 
 def fingerprint(root: inspect.Type) -> bytes:

@@ -22,10 +22,10 @@ from lastgood.memento.frame import (
     Kind,
     Memento,
     Unsavable,
-    check_identity,
+    check_name_and_versions,
 )
 from lastgood.memento.mirrors import MirrorBuilder, has_fields
-from lastgood.memento.proving import Proof, build_proof, prove
+from lastgood.memento.proving import RoundTripProof, build_proof, prove_round_trip
 from lastgood.memento.schema import FieldRenamer, describe_type, fingerprint, reject_bytes_fields
 from lastgood.names import ensure_list
 
@@ -62,8 +62,8 @@ class VersionedCodec:
 
     def __init__(self, name: str, version: int, reads_from: int, readable_from: int) -> None:
         """Raises ValueError for an invalid name or version."""
-        check_identity(name, version, readable_from)
-        check_identity(name, version, reads_from)
+        check_name_and_versions(name, version, readable_from)
+        check_name_and_versions(name, version, reads_from)
         self.name = name
         self.version = version
         self.reads_from = reads_from
@@ -182,7 +182,7 @@ class _TypedCodec(VersionedCodec, Generic[S]):
         self._defaults = DefaultsFiller(root)
         self._requires_exact_class = isinstance(kind, type)
         self._decode = self._format.Decoder(self._mirror.saved_type).decode
-        self._proof: Proof | None = None
+        self._proof: RoundTripProof | None = None
         # With a mirror, loading calls the original class's constructor, whose effects a proof cannot predict.
         if self._kind is Kind.STRUCT and self._mirror.to_mirror is None:
             self._proof = build_proof(root)
@@ -210,7 +210,7 @@ class _TypedCodec(VersionedCodec, Generic[S]):
         if self._defaults.fill(saved_state):
             payload = encode_payload(self._format, saved_state, self.name)
         if self._checked and self._proof is not None:
-            proof_steps = prove(saved_state, self._proof)
+            proof_steps = prove_round_trip(saved_state, self._proof)
             if later is not None and len(payload) >= DEFERRED_CHECK_BYTES_MIN:
                 later.append(proof_steps)
             elif not any(proof_steps):
