@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Final
 
-from lastgood.repair.deleted import RETENTION
+from lastgood.repair.deleted import DELETED_RETENTION
 from lastgood.repair.saved import SavedState
-from lastgood.states.migration_count import CROSSING_ADVICE, count_of, counts_differ
+from lastgood.states.migration_count import CROSSING_ADVICE, counts_differ, migration_count_of
 
 NAMES_MAX: Final = 3
 
@@ -20,11 +20,11 @@ class Caveats:
     approximate: set[str] = field(default_factory=set)  # an earlier state was used for a requested moment
     other_period: set[str] = field(default_factory=set)  # already repaired under this name, for another period
     unknown_predecessors: set[str] = field(default_factory=set)  # deleted spaces of that name may have expired
-    across_migration: set[str] = field(default_factory=set)  # see `note_migration`
+    across_migration: set[str] = field(default_factory=set)  # see `record_migration`
 
-    def note_migration(self, name: str, *states: SavedState | None) -> None:
-        """Notes whether the states that a change combines have been through different numbers of migration steps."""
-        if counts_differ(*(count_of(state.value) for state in states if state is not None)):
+    def record_migration(self, name: str, *states: SavedState | None) -> None:
+        """Records whether the states that a change combines have been through different numbers of migration steps."""
+        if counts_differ(*(migration_count_of(state.value) for state in states if state is not None)):
             self.across_migration.add(name)
 
     def warnings(self, skipped: set[str]) -> list[str]:
@@ -46,8 +46,8 @@ class Caveats:
             ),
             (
                 self.unknown_predecessors - skipped,
-                f"deleted spaces are retained for only {RETENTION.days} days, so earlier spaces with the name of {{}} "
-                "may be missing from the script's input",
+                f"deleted spaces are retained for only {DELETED_RETENTION.days} days, so earlier spaces with the name "
+                "of {} may be missing from the script's input",
             ),
             (self.across_migration - skipped, f"this change crosses a migration in {{}}: {CROSSING_ADVICE}"),
         )

@@ -142,7 +142,7 @@ class _LineLocation(NamedTuple):
     length: int
 
 
-class Record:
+class RepairRecord:
     """Reads and appends to the record of one repair.
 
     `announcements` has the spaces whose last line announces a save. `repaired` locates the line of each repaired space.
@@ -223,7 +223,7 @@ class Record:
             self.undone.add(line.space)
         self._size += length
 
-    async def repair_of(self, name: str) -> Repaired:
+    async def read_repair_entry(self, name: str) -> Repaired:
         """Reads the line of a repaired space."""
         space = await self._open_space()
         location = self.repaired[name]

@@ -16,7 +16,7 @@ from lastgood.repair import record
 from lastgood.repair.outcome import Leave
 from lastgood.repair.protocols import RepairHandle
 from lastgood.repair.saved import SavedState
-from lastgood.repair.versions import find_rollback_targets, first_saves
+from lastgood.repair.versions import find_rollback_targets, first_save_per_client
 from lastgood.states.differences import changes
 from lastgood.states.fields import ABSENT
 
@@ -26,18 +26,22 @@ REVERTED_FRACTION: Final = 0.75
 VALUE_CHARS_MAX: Final = 40
 
 
-async def check_not_reverted(space: RepairHandle, info: SpaceInfo, line: record.Repaired) -> None:
-    """Raises Leave if the space has lost its repair. `line` is the space's entry in the repair record."""
-    if info.lvc == line.lvc:
+async def check_not_reverted(space: RepairHandle, info: SpaceInfo, repair_entry: record.Repaired) -> None:
+    """Raises Leave if the space has lost its repair."""
+    if info.lvc == repair_entry.lvc:
         return
     rollback_reason = None
-    if any(target_lvc < line.lvc for target_lvc in await find_rollback_targets(space, line.lvc)):
+    if any(target_lvc < repair_entry.lvc for target_lvc in await find_rollback_targets(space, repair_entry.lvc)):
         rollback_reason = "it was rolled back to a state before the repair"
-    if line.states and (rollback_reason or not info.policy.conditional):
-        repaired_fields = RepairedFields(*(SavedState(state).json_value for state in record.unpack_states(line.states)))
+    if repair_entry.states and (rollback_reason or not info.policy.conditional):
+        repaired_fields = RepairedFields(
+            *(SavedState(state).json_value for state in record.unpack_states(repair_entry.states))
+        )
         if repaired_fields.is_intact(await _read_json_value(space, info.lvc)):
             return
-        if not rollback_reason and (suspicion := await describe_overwrite(space, info, line.lvc, repaired_fields)):
+        if not rollback_reason and (
+            suspicion := await describe_overwrite(space, info, repair_entry.lvc, repaired_fields)
+        ):
             raise Leave(f"{suspicion}; only if the repair is really lost, repeat it under another name")
     if rollback_reason:
         raise Leave(f"{rollback_reason}; to repair it again, use another repair name")
@@ -54,7 +58,7 @@ async def describe_overwrite(
     if info.policy.conditional or info.lvc == lvc:
         return None
     with suppress(OutsideWindow):
-        if (saves := await first_saves(space, lvc, info.lvc)) is not None:
+        if (saves := await first_save_per_client(space, lvc, info.lvc)) is not None:
             for save in saves:
                 state = await _read_json_value(space, save.lvc)
                 if repaired_fields.is_lost(state):

@@ -42,7 +42,9 @@ class FieldChanged(Leave):
         super().__init__(f"{self.field} has changed since the repair{hint}")
 
 
-def without_change(old: SavedState, new: SavedState, now: SavedState, counter_paths: Sequence[Path]) -> Memento | None:
+def undo_state_change(
+    old: SavedState, new: SavedState, now: SavedState, counter_paths: Sequence[Path]
+) -> Memento | None:
     """Like `undo_change`, but also reverses a change of the schema version. Returns None if `now` stays the same."""
     value = undo_change(old.value, new.value, now.value, counter_paths)
     if is_same(value, now.value):

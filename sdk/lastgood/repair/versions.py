@@ -80,7 +80,7 @@ async def _list_versions(space: RepairHandle, after_lvc: int, last_lvc: int) -> 
     return [version for version in page if version.lvc > after_lvc]
 
 
-async def first_saves(space: RepairHandle, after_lvc: int, last_lvc: int) -> list[answers.Version] | None:
+async def first_save_per_client(space: RepairHandle, after_lvc: int, last_lvc: int) -> list[answers.Version] | None:
     """Returns the first save of each client soon after `after_lvc`, oldest first and excluding the saves of repairs.
 
     Returns None if the version that follows `after_lvc` is no longer known.
