@@ -33,7 +33,7 @@ GROUPS_MAX: Final = 32  # each group, and its undo, uses two of the 256 bulk ope
 # The cluster keeps idempotency keys this long. After that, the same command probably refers to a new incident.
 RESUME_MS_MAX: Final = 3_600_000
 HISTORY_ROWS: Final = 1_000
-REASON_CHARS_MAX: Final = 960  # leaves space for `Record.next_tag`, which is appended
+REASON_CHARS_MAX: Final = 960  # leaves space for `Record.next_history_tag`, which is appended
 
 
 class GroupClient(Client, Protocol):
@@ -166,7 +166,7 @@ class GroupedRollback:
         if original is None:
             raise NotFound(f"there is no rollback {label}; only the newest {RECORDS_MAX} are recorded")
         if original.is_in_flight:
-            while await progress_of(self._store, original.next_key) is not None:
+            while await progress_of(self._store, original.next_idempotency_key) is not None:
                 await asyncio.sleep(POLL_S)
             try:
                 original.groups[original.completed].undo = await self._label_in_history(original)
@@ -187,7 +187,7 @@ class GroupedRollback:
     async def _label_in_history(self, record: Record) -> str | None:
         """Returns the undo label of the group that was in flight, if it changed anything."""
         rows = await self._store.history(limit=HISTORY_ROWS)
-        return next((row.undo for row in rows if record.next_tag in (row.reason or "")), None)
+        return next((row.undo for row in rows if record.next_history_tag in (row.reason or "")), None)
 
     async def _run_next_group(self, record: Record) -> SpacesRolledBack:
         group = record.groups[record.completed]
@@ -220,8 +220,8 @@ class GroupedRollback:
             to=group.to or self._request.to,
             at=record.at or UNSET,
             group=UNSET if group.is_whole_label else RollbackGroup(group.after, group.until, record.started_ms),
-            reason=f"{(self._request.reason or '')[:REASON_CHARS_MAX]} {record.next_tag}".lstrip(),
-            idempotency_key=self._store.idempotency_key() if self._request.dry_run else record.next_key,
+            reason=f"{(self._request.reason or '')[:REASON_CHARS_MAX]} {record.next_history_tag}".lstrip(),
+            idempotency_key=self._store.idempotency_key() if self._request.dry_run else record.next_idempotency_key,
         )
 
     async def _record_failure(self, record: Record, error: LastgoodError) -> None:

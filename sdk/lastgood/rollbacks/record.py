@@ -60,12 +60,12 @@ class Record(Struct):
         return any(group.undo for group in self.groups)
 
     @property
-    def next_key(self) -> str:
+    def next_idempotency_key(self) -> str:
         """The idempotency key of the next group. It changes after a refusal, which the cluster would replay."""
         return f"groups-{self.id}-{self.completed + 1}-{self.refusals}"
 
     @property
-    def next_tag(self) -> str:
+    def next_history_tag(self) -> str:
         """Identifies the next group in the history of the cluster."""
         return f"[group {self.completed + 1} of {self.undo_label}]"
 
