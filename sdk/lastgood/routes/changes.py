@@ -29,7 +29,7 @@ from lastgood.routes.state import (
 )
 from lastgood.updates import Window, prepare_open_request
 
-GRACE_S: Final = 60.0  # the cluster rolls a release back if its next step is overdue by this long
+STEP_GRACE_S: Final = 60.0  # the cluster rolls a release back if its next step is overdue by this long
 BUSY_TIMEOUT_S: Final = 30.0  # how long to wait for spaces that are in another update
 BUSY_RETRY_S: Final = 0.2
 BULK_UPDATES_LEVEL: Final = 3  # the feature level from which an update can cover any number of spaces
@@ -63,9 +63,9 @@ async def _guard_route(store: ReleaseClient, service: str) -> AsyncIterator[Wind
     label = f"route {service}"[:LABEL_CHARS_MAX]  # "update:LABEL" must only name releases
 
     prepare = partial(
-        prepare_open_request, store, None, None, label, GRACE_S, HOLDER_TIMEOUT_S, keys=service_prefix(service)
+        prepare_open_request, store, None, None, label, STEP_GRACE_S, HOLDER_TIMEOUT_S, keys=service_prefix(service)
     )
-    open_update = Window(store, (), prepare, GRACE_S)
+    open_update = Window(store, (), prepare, STEP_GRACE_S)
     await open_update.open()
     try:
         yield open_update

@@ -32,7 +32,7 @@ from lastgood.requests import KeyStep
 from lastgood.routes.changes import (
     BUSY_RETRY_S,
     BUSY_TIMEOUT_S,
-    GRACE_S,
+    STEP_GRACE_S,
     apply_route_change,
     supports_bulk_updates,
 )
@@ -110,7 +110,7 @@ async def release(
     is_out_of_order = any(previous >= share for previous, share in zip((0, *shares), shares, strict=False))
     if not shares or shares[-1] != 100 or is_out_of_order:
         raise ValueError(f"weights must rise from above 0 to 100, got {', '.join(f'{share:g}' for share in shares)}")
-    deadline_s = every_s + CHECK_TIMEOUT_S + GRACE_S
+    deadline_s = every_s + CHECK_TIMEOUT_S + STEP_GRACE_S
 
     store = self
     fleet = await self.fleet()
@@ -334,7 +334,7 @@ class _Rollout:
                 return
             else:
                 delay_s = PAUSED_POLL_S
-                if self._update.ends_at - loop.time() < GRACE_S / 2:
+                if self._update.ends_at - loop.time() < STEP_GRACE_S / 2:
                     with suppress(LastgoodError):  # the next iteration retries
                         await self._update.extend((), (), "")  # only postpones the deadline
             if not is_healthy:
