@@ -103,7 +103,7 @@ class PagesFile:
                         + block[stop - block_offset :]
                     )
 
-    def take_rolled_back(self) -> bool:
+    def consume_rollback_flag(self) -> bool:
         """Returns whether the space was rolled back since the last call. This never affects a fixed version."""
         return False
 

@@ -80,13 +80,13 @@ class DatabaseWrapper(base.DatabaseWrapper):
     client_class = Client
     creation_class = Creation
     features_class = Features
-    _follow = True
+    _continues_after_rollback = True
 
     def follow(self, follow: bool) -> None:
         """Sets whether transactions may continue after a rollback of the space. Opens no connection."""
-        self._follow = follow
+        self._continues_after_rollback = follow
         if self.connection is not None:
-            self.connection.raw._vfs.context.follow = follow
+            self.connection.raw._vfs.context.continues_after_rollback = follow
 
     def get_connection_params(self) -> Any:
         options = super().get_connection_params()
@@ -108,7 +108,7 @@ class DatabaseWrapper(base.DatabaseWrapper):
     def get_new_connection(self, conn_params: Any) -> Any:
         self._connection_pid = os.getpid()
         connection = dbapi.connect(**conn_params)
-        connection.raw._vfs.context.follow = self._follow
+        connection.raw._vfs.context.continues_after_rollback = self._continues_after_rollback
         register(connection)
         for command in ("PRAGMA foreign_keys = ON", *getattr(self, "init_commands", ())):  # since Django 5.1
             connection.executescript(command)
