@@ -10,11 +10,11 @@ import msgspec
 from lastgood.memento.anything import GENERIC_DECODERS
 from lastgood.memento.frame import Memento
 
-FIELD: Final = "migrations_applied"
+MIGRATION_COUNT_FIELD: Final = "migrations_applied"
 ROLLBACK_WARNING: Final = "Warning: this rollback crosses a migration"
 CROSSING_ADVICE: Final = (
-    f"{FIELD} differs between the moments. Restored values are migrated only if a repair also sets that number back, "
-    "which runs all later steps again"
+    f"{MIGRATION_COUNT_FIELD} differs between the moments. Restored values are migrated only if a repair also sets "
+    "that number back, which runs all later steps again"
 )
 
 
@@ -24,21 +24,21 @@ class _CountOnly(msgspec.Struct):
     migrations_applied: Any = None
 
 
-def count_of(state: Any) -> Any:
+def migration_count_of(state: Any) -> Any:
     """Returns the unchecked value of the field, or None if the state has none."""
-    return state.get(FIELD) if isinstance(state, dict) else getattr(state, FIELD, None)
+    return state.get(MIGRATION_COUNT_FIELD) if isinstance(state, dict) else getattr(state, MIGRATION_COUNT_FIELD, None)
 
 
 def count_in(memento: object) -> Any:
-    """Like `count_of` for an encoded state. The other fields are not decoded if that can be avoided."""
+    """Like `migration_count_of` for an encoded state. The other fields are not decoded if that can be avoided."""
     if not isinstance(memento, Memento) or memento.kind not in GENERIC_DECODERS:
         return None
-    if FIELD.encode() not in bytes(memento.payload):
+    if MIGRATION_COUNT_FIELD.encode() not in bytes(memento.payload):
         return None
     decode = GENERIC_DECODERS[memento.kind]
     with suppress(msgspec.ValidationError):  # the state is not a map, or has keys that are not strings
-        return count_of(decode(memento.payload, type=_CountOnly))
-    return count_of(decode(memento.payload))
+        return migration_count_of(decode(memento.payload, type=_CountOnly))
+    return migration_count_of(decode(memento.payload))
 
 
 def counts_differ(first: Any, *others: Any) -> bool:
