@@ -75,6 +75,19 @@ def metric(url: str, name: str, trust: Any = NO_CLIENT_SECRETS) -> float:
     return float(samples[f"lastgood_{name}"])
 
 
+def make_leader(store: lastgood.sync.Store, node_id: str) -> None:
+    """Waits until that node has taken over. The leader abandons a transfer that takes longer than a second."""
+
+    def has_taken_over() -> bool:
+        try:
+            store.move_leader(node_id)
+        except lastgood.Conflict:
+            return False
+        return True
+
+    until(has_taken_over, f"{node_id} did not become the leader")
+
+
 @contextmanager
 def extending(api: Client, update: int, deadline_s: float) -> Iterator[None]:
     """Moves the deadline of an update for as long as the block takes."""

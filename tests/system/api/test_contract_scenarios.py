@@ -175,6 +175,7 @@ def test_unsupported_precondition_is_rejected(api, room):
 
 def test_long_poll_returns_the_same_events_on_every_node(api, contract_cluster, room):
     api.good("POST", f"/v1/spaces/{room}/rollback", {"to": 1})
+    api.catch_up(room)  # a node lists only the events that it has applied
     (event,) = api.good("GET", f"/v1/events?index=0&wait=5s&space={room}&types=rollback.confirmed")
     assert (event["type"], event["space"], event["to_lvc"]) == ("rollback.confirmed", room, 3)
     with concurrent.futures.ThreadPoolExecutor(1) as pool:
@@ -213,6 +214,7 @@ def test_event_stream_resumes_on_any_node(api, contract_cluster, room):
         connection.close()
         return found
 
+    api.catch_up(room)  # a node lists only the events that it has applied
     first = read(2, "n1", last=str(api.good("GET", f"/v1/events?index=0&wait=5s&space={room}")[0]["seq"] - 1))
     assert [event["id"] for _, event in first] == [1, 2]
     with concurrent.futures.ThreadPoolExecutor(3) as pool:

@@ -12,7 +12,7 @@ from lastgood_server.chaos.damage.bench import SETTINGS
 from lastgood_server.chaos.run import PLANTED_COMMAND
 from lastgood_server.tools.local import NODE_COMMAND, LocalCluster
 from tests.system.contract_client import get
-from tests.system.users import metric
+from tests.system.users import make_leader, metric
 from tests.waiting import until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.promise(of="replicas")]
@@ -36,10 +36,11 @@ def test_diverged_node_stops_serving_and_recovers(planted: LocalCluster) -> None
         room = store.space("room", create=True)
         for number in range(40):
             room.write(number * 5000, b"%05d" % number * 1000)
-        store.move_leader("n3")  # the worst place to differ
+        make_leader(store, "n3")  # the worst place to differ
         with ThreadPoolExecutor(1) as watcher:
             watched = watcher.submit(get, f"{url}/v1/events?types=node.diverged&wait=50s")
-            until(lambda: metric(url, "http_requests_open") >= 2, "nobody watches")  # the watcher, and who asks
+            # A local event reaches only readers that already wait. Streams and the scrape are open requests too.
+            until(lambda: metric(url, "http_requests_open") >= metric(url, "stream_connections") + 2, "nobody watches")
             room.tx([(7, b"what the log says")], tx_id="differs-1")
             (event,) = json.loads(watched.result()[1])
         assert metric(url, "audits_diverged_total") == 1
