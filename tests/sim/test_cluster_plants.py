@@ -7,6 +7,7 @@ from contextlib import ExitStack
 import pytest
 
 from lastgood_server.chaos.sim.cluster.command import SIMULATOR_ERROR, ClusterJob, run_job
+from lastgood_server.chaos.sim.cluster.hunt import OUTDATED_PLANT_ERROR
 from lastgood_server.chaos.sim.cluster.plants import PLANTS
 from tests.tiers import slow_except
 
@@ -98,6 +99,7 @@ def test_planted_bug_violates_expected_rule(name: str) -> None:
     for seed in SEEDS:
         violations = run_job(ClusterJob(seed, PLANTS[name].nodes, name)).violations
         if violations and violations[0][1].startswith(RULES[name]):
+            assert not OUTDATED_PLANT_ERROR.search(violations[0][2]), violations[0]
             return
         others += violations[:1]
         assert all(rule != SIMULATOR_ERROR for _, rule, _ in others), others[-1]
