@@ -22,7 +22,7 @@ from benchmarks.saves import game
 from lastgood.api.operation import Author
 from lastgood.memento import small as small_state
 from lastgood.memento.anything import pack_anything
-from lastgood.memento.placing import place
+from lastgood.memento.placing import lay_out_state
 from lastgood_server.cluster.storage.archivist import PERIOD_END_OFFSET_MS, Archivist
 from lastgood_server.node.archive.database import Database
 from lastgood_server.node.archive.retention_tiers import DAY_MS, MINUTE_MS
@@ -49,7 +49,7 @@ def small() -> Iterator[Writes]:
         for player in players:
             player["x"] += rng.gauss(0, 2)
             player["y"] += rng.gauss(0, 2)
-        placed, writes = place(pack_anything(players), PAGE, placed)
+        placed, writes = lay_out_state(pack_anything(players), PAGE, placed)
         yield writes
 
 

@@ -9,7 +9,7 @@ from benchmarks.archive import Node
 from benchmarks.harness import Report, machine, options, scratch
 from lastgood.api.operation import Author
 from lastgood.memento.anything import pack_anything
-from lastgood.memento.placing import place
+from lastgood.memento.placing import lay_out_state
 from lastgood_server.chaos.game_day.game import Game
 from lastgood_server.node.archive.retention_tiers import DAY_MS, MINUTE_MS
 from lastgood_server.node.log.commands import Authored, CreateSpaceOp, RaiseLevel, Tx
@@ -24,7 +24,7 @@ async def measure(report: Report, directory: str, kb: int, rooms: int) -> None:
     placed: dict[str, Any] = {}
 
     def save(name: str) -> Tx:
-        placed[name], parts = place(pack_anything(games[name].step()), 4096, placed.get(name))
+        placed[name], parts = lay_out_state(pack_anything(games[name].step()), 4096, placed.get(name))
         writes = [(offset, memoryview(part)) for offset, part in parts]
         return Tx(name, writes, size=placed[name].size, ident=Authored(Author(None, "game/2.3", "10.0.0.7")))
 

@@ -21,7 +21,7 @@ import lastgood
 from benchmarks.harness import PAGE, Report, local_cluster, scratch
 from benchmarks.transfer import redis
 from lastgood.memento.anything import pack_anything
-from lastgood.memento.placing import place
+from lastgood.memento.placing import lay_out_state
 
 PLAYERS: Final = 6_000
 OBJECTS: Final = 14_400
@@ -91,8 +91,8 @@ def run(report: Report, folder: str | None, *, full: bool) -> None:
                 started = time.perf_counter()
                 room.save(state)
                 times.append((time.perf_counter() - started) * 1e3)
-            placed, _ = place(pack_anything(before), PAGE, None)
-            _, writes = place(pack_anything(after), PAGE, placed)
+            placed, _ = lay_out_state(pack_anything(before), PAGE, None)
+            _, writes = lay_out_state(pack_anything(after), PAGE, placed)
             spans = [(offset // PAGE, -(-(offset + len(block)) // PAGE)) for offset, block in writes]
             report.add(f"save_{name}_pages", [len({page for span in spans for page in range(*span)})], "pages")
             report.add(f"save_{name}_bytes", [sum(len(block) for _, block in writes)], "B")

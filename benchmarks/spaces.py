@@ -68,8 +68,8 @@ class Node:
             monotonic_ms=lambda: time.monotonic() * 1000,
             limits=LIMITS,
         )
-        if self.storage.recovered is not None:
-            self.machine.restore(self.storage.recovered)
+        if self.storage.recovered_state is not None:
+            self.machine.restore(self.storage.recovered_state)
         self.digests: list[bytes | None] = []
         self.machine.audit_with(
             Auditor(self.tasks.append, self.posted.append, lambda _, digest: self.digests.append(digest))

@@ -24,7 +24,7 @@ from lastgood_server.chaos.network.links import LISTENERS, BaseFabric
 from lastgood_server.chaos.timeline import FaultTimeline
 from lastgood_server.chaos.verdict.findings import Finding
 from lastgood_server.chaos.verdict.judge import HistoryPiece
-from lastgood_server.cluster.storage.halt_file import HALTED
+from lastgood_server.cluster.storage.halt_file import HALT_FILE
 from lastgood_server.tools.local import LocalCluster
 from lastgood_server.tools.probe import cluster_view, fetch_json
 
@@ -176,7 +176,7 @@ class FaultDrill:
     def _remove_halt_markers(self, node_ids: Sequence[str]) -> None:
         """Allows halted nodes to start again, as an operator would after finding the cause."""
         for node_id in node_ids:
-            Path(self.cluster.node(node_id).data, HALTED).unlink(missing_ok=True)
+            Path(self.cluster.node(node_id).data, HALT_FILE).unlink(missing_ok=True)
 
     async def pause(self, node_id: str) -> None:
         self.timeline.begin("stopped", [node_id])

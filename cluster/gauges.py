@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from lastgood_server.cluster.consensus.replica import Replica
-from lastgood_server.cluster.storage.disk_space import DiskWatch
+from lastgood_server.cluster.storage.disk_space import DiskMonitor
 from lastgood_server.cluster.telemetry.metrics import Metrics, memory_limit_bytes, private_bytes
 from lastgood_server.node.machine import StateMachine
 from lastgood_server.wal.journal import RaftJournal
@@ -11,7 +11,7 @@ from lastgood_server.wal.undo_log import UndoLog
 
 
 def sample_node_gauges(
-    metrics: Metrics, *, replica: Replica, machine: StateMachine, journal: RaftJournal, undo: UndoLog, disks: DiskWatch
+    metrics: Metrics, *, replica: Replica, machine: StateMachine, journal: RaftJournal, undo: UndoLog, disks: DiskMonitor
 ) -> None:
     """Sets the gauges from existing counters. It may iterate over the spaces in use, but never over their pages."""
     registry = machine.registry
@@ -27,9 +27,9 @@ def sample_node_gauges(
     metrics.set("raft_voters_reachable", sum(peer.voter and peer.reachable for peer in peers) + replica.is_voter)
     metrics.set("journal_bytes", journal.bytes_kept)
     metrics.set("journal_first_index", journal.first_index)
-    metrics.counters["journal_syncs"] = replica.syncs
-    metrics.set("undo_bytes", registry.undo_book.bytes)
-    metrics.set("undo_disk_bytes", undo.bytes_on_disk)
+    metrics.counters["journal_syncs"] = replica.sync_count
+    metrics.set("undo_bytes", registry.undo_index.bytes)
+    metrics.set("undo_disk_bytes", undo.bytes_allocated_with_spare)
     metrics.set("spaces", len(registry.by_name))
     metrics.set("snapshots", registry.spaces.snapshots)
     metrics.set("updates_open", len(registry.updates.open))

@@ -16,7 +16,7 @@ from lastgood_server.cluster.api.server import ApiRunner, serve
 from lastgood_server.cluster.service.peers.forward import DialStream
 from lastgood_server.cluster.service.peers.reachability import AddressProbe, probe_address
 from lastgood_server.cluster.service.rollback.searches import SearchSandbox, real_sandbox
-from lastgood_server.cluster.storage.directory_lock import DataLock
+from lastgood_server.cluster.storage.directory_lock import DirectoryLock
 from lastgood_server.cluster.storage.node_storage import StorageSystem
 from lastgood_server.cluster.threads import REAL_THREADS, Threads
 from lastgood_server.cluster.transfer.wire import REAL_SOCKETS, Sockets
@@ -33,7 +33,7 @@ class System(StorageSystem):
     session_rng: random.Random  # generates only session IDs
     threads: Threads
     sockets: Sockets
-    lock_folder: Callable[[str], DataLock]  # locks the data directory
+    lock_folder: Callable[[str], DirectoryLock]  # locks the data directory
     dial_stream: DialStream | None  # connects to another node; None uses a WebSocket that authenticates as a member
     serve: Callable[..., Awaitable[ApiRunner]]  # starts the HTTP server
     probe_address: AddressProbe | None = None  # None disables the probing of other members' addresses
@@ -57,7 +57,7 @@ def real_system() -> System:
         session_rng=random.SystemRandom(),
         threads=REAL_THREADS,
         sockets=REAL_SOCKETS,
-        lock_folder=DataLock.take,
+        lock_folder=DirectoryLock.take,
         open_store=open_probed,
         dial_stream=None,
         serve=serve,

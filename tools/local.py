@@ -25,7 +25,7 @@ from typing import Any, ClassVar, Final
 
 from lastgood_server.cluster.config import load_config, non_default_fields
 from lastgood_server.cluster.security.tokens import is_token_table
-from lastgood_server.cluster.storage.directory_lock import lock_holder_pid, pid_started_with
+from lastgood_server.cluster.storage.directory_lock import lock_holder_pid, find_pid_by_config
 from lastgood_server.tools import local_secrets
 from lastgood_server.tools.local_config import (
     HOST,
@@ -269,7 +269,7 @@ class LocalCluster:
         if child is not None and child.poll() is None:
             return child.pid
         pid = lock_holder_pid(self.node(node_id).data)
-        return pid if pid is not None else pid_started_with(self.folder / node_id / "node.toml")
+        return pid if pid is not None else find_pid_by_config(self.folder / node_id / "node.toml")
 
     def running(self) -> list[str]:
         return [node_id for node_id in self.ids if self.pid_of(node_id) is not None]

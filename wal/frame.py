@@ -39,7 +39,7 @@ U32: Final = Struct(">I")  # the entry count of a RESET
 SEGMENT_MAGIC: Final = b"LGSG"
 SEGMENT_VERSION: Final = 2
 INCARNATION_BYTES: Final = 16
-NO_OWNER: Final = bytes(INCARNATION_BYTES)
+NO_INCARNATION: Final = bytes(INCARNATION_BYTES)
 # magic version purpose flags segment_id salt first_seq oldest_segment_id term base last_index last_term nbytes
 # incarnation vote_bytes
 SEGMENT: Final = Struct(">4sHBBQQQQQQQQQ16sH")
@@ -61,7 +61,7 @@ class RecordKind(IntEnum):
     UNDO = 7  # a record of the undo log
 
 
-class Purpose(IntEnum):
+class LogKind(IntEnum):
     """The kind of log to which a segment belongs."""
 
     JOURNAL = 1
@@ -98,7 +98,7 @@ class SegmentHeader(NamedTuple):
     last_term: int
     vote: str | None
     nbytes: int = 0
-    incarnation: bytes = NO_OWNER
+    incarnation: bytes = NO_INCARNATION
     terms: tuple[tuple[int, int], ...] = ()
 
 
@@ -180,7 +180,7 @@ def pack_segment_header(header: SegmentHeader) -> bytes:
     return body + HEADER_CRC.pack(crc32(body))
 
 
-def unpack_segment_header(buffer: Buffer, path: str, purpose: Purpose) -> SegmentHeader:
+def unpack_segment_header(buffer: Buffer, path: str, purpose: LogKind) -> SegmentHeader:
     """Decodes a segment header, or raises Corrupt.
 
     An invalid header is not an incomplete write, because a segment's header is durable before anything refers to it.

@@ -28,12 +28,12 @@ from lastgood_server.wal.disk import Buffer, Disk, File
 from lastgood_server.wal.entry_index import Entry, RecentEntries, RunLengthMap, Segment
 from lastgood_server.wal.frame import (
     FRAME_HEADER_BYTES,
-    NO_OWNER,
+    NO_INCARNATION,
     SEGMENT_HEADER_BYTES,
     U32,
     U64,
     U64_PAIR,
-    Purpose,
+    LogKind,
     RecordKind,
     SegmentHeader,
     pack_frame_header,
@@ -97,10 +97,10 @@ class RaftJournal:
         self._recorded_commit_index = 0  # its record may not be durable yet
         self.lsn = 0  # the log sequence number of the newest record
         self.durable_lsn = 0
-        self.recovered = RecoveryReport(0, 0, 0, None)
+        self.recovery_report = RecoveryReport(0, 0, 0, None)
         self.segments: list[Segment] = []
         self.terms = RunLengthMap(TERMS_KEPT)
-        self.recent = RecentEntries(config.cache_bytes)
+        self.entry_cache = RecentEntries(config.cache_bytes)
         self._directory = directory
         self._lsn_deltas = RunLengthMap()  # maps the index of each entry appended since opening to LSN minus index
         self.seq = 0
@@ -115,14 +115,14 @@ class RaftJournal:
         self._last_read_entry: Entry | None = None  # caches the last entry that `entry` read from disk
 
     @classmethod
-    def open(cls, disk: Disk, directory: str, config: JournalConfig, incarnation: bytes = NO_OWNER) -> RaftJournal:
+    def open(cls, disk: Disk, directory: str, config: JournalConfig, incarnation: bytes = NO_INCARNATION) -> RaftJournal:
         """Opens or creates the journal, discards a torn tail, and makes all other records durable.
 
         `incarnation` is the data directory's random ID. Raises Corrupt if a segment belongs to another directory or
         a durable record is invalid.
         """
         segment_directory = SegmentDirectory(
-            disk, directory, Purpose.JOURNAL, config.effective_segment_bytes, incarnation
+            disk, directory, LogKind.JOURNAL, config.effective_segment_bytes, incarnation
         )
         journal = recover_journal(lambda: cls(segment_directory, config), segment_directory)
         if not journal.segments:
@@ -154,7 +154,7 @@ class RaftJournal:
 
     def entry(self, index: int) -> Entry:
         """Returns (command, index, term). Raises IndexError outside the log, Corrupt if the disk has lost the entry."""
-        entry = self.recent.entries.get(index)
+        entry = self.entry_cache.entries.get(index)
         if entry is not None:
             return entry
         if self._last_read_entry is not None:
@@ -168,21 +168,21 @@ class RaftJournal:
 
     def entries(self, start: int, stop: int, bytes_max: int | None = None) -> list[Entry]:
         """Returns the retained entries in [start, stop), up to `bytes_max`. The first entry may exceed that limit."""
-        if stop == start + 1 and start in self.recent.entries:
-            return [self.recent.entries[start]]
+        if stop == start + 1 and start in self.entry_cache.entries:
+            return [self.entry_cache.entries[start]]
         start = max(start, self.first_index)
         stop = min(stop, self.last_index + 1)
         entries: list[Entry] = []
         remaining_bytes = bytes_max if bytes_max is not None else 1 << 62
         index = start
         while index < stop:
-            cached_entry = self.recent.entries.get(index)
+            cached_entry = self.entry_cache.entries.get(index)
             if cached_entry is not None:
                 batch = [cached_entry]
             else:
                 segment = self._segment_of(index)
                 # Entries in memory may not be written yet.
-                disk_stop = min(stop, segment.stop_index, self.recent.first_index if self.recent.entries else stop)
+                disk_stop = min(stop, segment.stop_index, self.entry_cache.first_index if self.entry_cache.entries else stop)
                 batch = self._read_entries(segment, index, disk_stop, remaining_bytes)
             for entry in batch:
                 command, _, _ = entry
@@ -279,7 +279,7 @@ class RaftJournal:
             self.terms.set_from(index, term)
         self.last_index = index
         self.last_term = term
-        self.recent.add((command, index, term))
+        self.entry_cache.add((command, index, term))
 
     def set_term(self, term: int, vote: str | None) -> None:
         """Records the term and vote. Raises FailStop if the term would decrease or its vote would change."""
@@ -331,7 +331,7 @@ class RaftJournal:
 
     def forget_from(self, index: int) -> None:
         """Removes entries from `index` on from memory. Their truncation is recorded separately."""
-        self.recent.truncate_from(index, self.last_index)
+        self.entry_cache.truncate_from(index, self.last_index)
         for segment in self.segments:
             if segment.stop_index > index:
                 segment.truncate_from(index)
@@ -403,7 +403,7 @@ class RaftJournal:
         """Removes all entries and terms from memory. The reset is recorded separately."""
         for segment in self.segments:
             segment.truncate_from(0)
-        self.recent.clear()
+        self.entry_cache.clear()
         self._last_read_entry = None
         self._lsn_deltas = RunLengthMap()
         self.terms = RunLengthMap(TERMS_KEPT)
@@ -431,7 +431,7 @@ class RaftJournal:
     def _build_segment_header(self, segment_id: int, oldest_segment_id: int) -> SegmentHeader:
         salt = int.from_bytes(self._directory.disk.entropy(4), "big")
         return SegmentHeader(
-            purpose=Purpose.JOURNAL,
+            purpose=LogKind.JOURNAL,
             flags=0,
             segment_id=segment_id,
             salt=salt,
@@ -499,7 +499,7 @@ class RaftJournal:
         first_nonempty = next((segment for segment in self.segments if segment.offsets), None)
         if first_nonempty is not None:
             self.first_index = first_nonempty.first_index
-            self.recent.forget_below(self.first_index)
+            self.entry_cache.forget_below(self.first_index)
             self.terms.forget_below(self.first_index - 1)
             self._lsn_deltas.forget_below(self.first_index)
             self._last_read_entry = None
@@ -531,7 +531,7 @@ class RaftJournal:
         self._start_write(self.segments[-1], None)
         return batch
 
-    def on_disk_full(self, try_free_disk_space: Callable[[int], bool]) -> None:
+    def set_disk_full_callback(self, try_free_disk_space: Callable[[int], bool]) -> None:
         """Sets the callback that frees space for a segment when the disk is full. It runs on the sync thread."""
         self._directory.try_free_disk_space = try_free_disk_space
 
@@ -557,7 +557,7 @@ class RaftJournal:
         self.durable_lsn = batch.lsn
         self.durable_seq = batch.seq
         self._uncreated_segment_count -= len(batch.writes) - 1  # every write but the first has created a segment
-        recent = self.recent
+        recent = self.entry_cache
         if recent.nbytes > recent.bytes_max:
             first_unsynced_index = self.last_index + 1
             while (

@@ -32,7 +32,7 @@ class RecoveryReport:
     segments: int
     records: int
     nbytes: int
-    torn: TornTail | None
+    torn_tail: TornTail | None
 
 
 class _RecordReplayer:
@@ -168,8 +168,8 @@ class _RecordReplayer:
             journal.terms.set_from(index, term)
         journal.last_index = index
         journal.last_term = term
-        journal.recent.add((bytes(frame.payload[U64_PAIR.size :]), index, term))
-        journal.recent.shrink_to_fit(below_index=index)
+        journal.entry_cache.add((bytes(frame.payload[U64_PAIR.size :]), index, term))
+        journal.entry_cache.shrink_to_fit(below_index=index)
 
 
 def recover_journal(create_empty: Callable[[], RaftJournal], directory: SegmentDirectory) -> RaftJournal:
@@ -222,7 +222,7 @@ def replay(journal: RaftJournal, directory: SegmentDirectory, oldest_id: int = 0
         directory.drop(segment_id)
     journal.durable_seq = journal.seq
     journal._recorded_commit_index = journal.committed
-    journal.recovered = RecoveryReport(len(journal.segments), replayer.record_count, replayer.nbytes, torn_tail)
+    journal.recovery_report = RecoveryReport(len(journal.segments), replayer.record_count, replayer.nbytes, torn_tail)
 
 
 def _oldest_needed_segment_id(directory: SegmentDirectory) -> int:
@@ -303,6 +303,6 @@ def _drop_segments_below(journal: RaftJournal, oldest_id: int) -> list[int]:
     first_nonempty = next((segment for segment in journal.segments if segment.offsets), None)
     if dropped_segments and first_nonempty is not None:
         journal.first_index = first_nonempty.first_index
-        journal.recent.forget_below(journal.first_index)
+        journal.entry_cache.forget_below(journal.first_index)
         journal.terms.forget_below(journal.first_index - 1)
     return [segment.segment_id for segment in dropped_segments]

@@ -20,11 +20,11 @@ from lastgood_server.wal.disk import Disk, File, is_disk_full
 from lastgood_server.wal.frame import (
     FRAME_HEADER_BYTES,
     MAGIC,
-    NO_OWNER,
+    NO_INCARNATION,
     RECYCLED,
     SEGMENT_HEADER_BYTES,
     FrameHeader,
-    Purpose,
+    LogKind,
     SegmentHeader,
     pack_segment_header,
     read_payload,
@@ -42,7 +42,7 @@ class SegmentDirectory:
     """Manages the segment files of one log. It is not thread-safe."""
 
     def __init__(
-        self, disk: Disk, directory: str, purpose: Purpose, segment_bytes: int, incarnation: bytes = NO_OWNER
+        self, disk: Disk, directory: str, purpose: LogKind, segment_bytes: int, incarnation: bytes = NO_INCARNATION
     ) -> None:
         """`incarnation` is the data directory's random ID, which each header stores and `open` checks."""
         self.disk = disk
@@ -78,7 +78,7 @@ class SegmentDirectory:
         if header.segment_id != segment_id:
             raise Corrupt(path, 0, f"segment {segment_id}", f"segment {header.segment_id}")
         require_incarnation(path, header, self.incarnation)
-        if self.purpose is Purpose.JOURNAL:
+        if self.purpose is LogKind.JOURNAL:
             require_full_length(file, header)
         return file, header
 
@@ -201,7 +201,7 @@ class SegmentDirectory:
 
 def require_incarnation(path: str, header: SegmentHeader, incarnation: bytes) -> None:
     """Raises Corrupt if the segment belongs to another data directory."""
-    if NO_OWNER not in (incarnation, header.incarnation) and header.incarnation != incarnation:
+    if NO_INCARNATION not in (incarnation, header.incarnation) and header.incarnation != incarnation:
         raise Corrupt(
             path, 0, f"a segment of incarnation {incarnation.hex()}", f"incarnation {header.incarnation.hex()}"
         )
@@ -319,7 +319,7 @@ class SegmentVerifier:
     """Verifies a closed segment in small steps while its log is in use. Only one thread may use it at a time."""
 
     file: File
-    purpose: Purpose
+    purpose: LogKind
     end: int  # the offset after the last frame
     salt: int = 0
     next_offset: int = 0

@@ -27,12 +27,12 @@ from weakref import WeakSet
 from isal.isal_zlib import crc32
 
 from lastgood_server.wal.checks import Corrupt, FailStop, invariant
-from lastgood_server.wal.disk import Buffer, Disk, File, read_or_nothing
+from lastgood_server.wal.disk import Buffer, Disk, File, read_or_empty
 from lastgood_server.wal.frame import (
     FRAME_HEADER_BYTES,
-    NO_OWNER,
+    NO_INCARNATION,
     SEGMENT_HEADER_BYTES,
-    Purpose,
+    LogKind,
     RecordKind,
     SegmentHeader,
     pack_frame_header,
@@ -64,9 +64,9 @@ class UndoPayloadKind(IntEnum):
     """
 
     UNTYPED = 0  # a copy of an earlier record or of another node's record, or any record of an older release
-    CHANGES = 1  # the last or only piece of a blob (a group of new undo records)
-    PIECE = 2  # any earlier piece of a blob, which the next frame continues
-    IMAGES = 3  # copies of the heap pages that new undo records refer to instead of containing them
+    FINAL_PIECE = 1  # the last or only piece of a blob (a group of new undo records)
+    NON_FINAL_PIECE = 2  # any earlier piece of a blob, which the next frame continues
+    RETAINED_PAGES = 3  # copies of the heap pages that new undo records refer to instead of containing them
 
 
 class _Segment:
@@ -91,7 +91,7 @@ class UndoSyncJob:
 
 
 @dataclass(frozen=True, eq=False)
-class UndoHold:
+class UndoSegmentPin:
     """While this object exists, its segments are not dropped, so an older state can still read their records."""
 
     segment_ids: frozenset[int]
@@ -119,10 +119,10 @@ class Extent(NamedTuple):
         expected in a segment from before the last restart, because its end is not known.
         """
         offset = self.position & OFFSET_MASK
-        raw = read_or_nothing(self.file, min(bytes_max, self.stop - offset), offset)
+        raw = read_or_empty(self.file, min(bytes_max, self.stop - offset), offset)
         first_header = unpack_frame_header(raw, 0, self.salt)
         if first_header is not None and FRAME_HEADER_BYTES + first_header.payload_bytes > len(raw):
-            raw = read_or_nothing(
+            raw = read_or_empty(
                 self.file, min(FRAME_HEADER_BYTES + first_header.payload_bytes, self.stop - offset), offset
             )
         records, bytes_read = read_intact_frames(memoryview(raw), self.salt)
@@ -138,7 +138,7 @@ class UndoLog:
 
     def __init__(self, directory: SegmentDirectory, config: UndoConfig) -> None:
         """Creates an empty log. Use `open` instead."""
-        self._pins: WeakSet[UndoHold] = WeakSet()
+        self._pins: WeakSet[UndoSegmentPin] = WeakSet()
         self._cursors: WeakSet[UndoLogCursor] = WeakSet()
         self.durable_tail = 0  # the tail at the newest durable checkpoint; later positions are reused after a crash
         self.config = config
@@ -154,12 +154,12 @@ class UndoLog:
         self._directory_changed = False
 
     @classmethod
-    def open(cls, disk: Disk, directory: str, config: UndoConfig, incarnation: bytes = NO_OWNER) -> UndoLog:
+    def open(cls, disk: Disk, directory: str, config: UndoConfig, incarnation: bytes = NO_INCARNATION) -> UndoLog:
         """Opens or creates the log. Only headers are read, so the caller must set the end with `truncate_to`.
 
         `incarnation` is the data directory's random ID. Segments of another incarnation count as corrupt.
         """
-        log = cls(SegmentDirectory(disk, directory, Purpose.UNDO, config.segment_bytes, incarnation), config)
+        log = cls(SegmentDirectory(disk, directory, LogKind.UNDO, config.segment_bytes, incarnation), config)
         for segment_id in log._directory.ids():
             file = disk.open(log._directory.path(segment_id))
             header = _read_segment_header(file, segment_id, incarnation)
@@ -195,7 +195,7 @@ class UndoLog:
             self.flush()
         return position
 
-    def on_disk_full(self, try_free_disk_space: Callable[[int], bool]) -> None:
+    def set_disk_full_callback(self, try_free_disk_space: Callable[[int], bool]) -> None:
         """Sets the function that frees disk space if the disk is full while an entry is applied."""
         self._directory.try_free_disk_space = try_free_disk_space
 
@@ -259,7 +259,7 @@ class UndoLog:
         invariant(capacity <= OFFSET_MASK, "segment offsets must fit in 32 bits", capacity=capacity)
         salt = int.from_bytes(self._directory.disk.entropy(4), "big")
         header = SegmentHeader(
-            purpose=Purpose.UNDO,
+            purpose=LogKind.UNDO,
             flags=0,
             segment_id=segment_id,
             salt=salt,
@@ -330,10 +330,10 @@ class UndoLog:
         path = segment.file.path
         if segment.salt is None:
             raise Corrupt(path, 0, "a segment header", "corrupt data")
-        raw = read_or_nothing(segment.file, READ_AHEAD_BYTES, offset) if offset < segment.end else b""
+        raw = read_or_empty(segment.file, READ_AHEAD_BYTES, offset) if offset < segment.end else b""
         frame_bytes = FRAME_HEADER_BYTES + _payload_bytes(raw)
         if frame_bytes > len(raw) and len(raw) >= FRAME_HEADER_BYTES:
-            raw = read_or_nothing(segment.file, min(frame_bytes, segment.end - offset), offset)
+            raw = read_or_empty(segment.file, min(frame_bytes, segment.end - offset), offset)
         header, payload = read_payload(raw, path, offset, segment.salt)
         if header.kind != RecordKind.UNDO:
             raise Corrupt(path, offset, "an undo record", f"kind {header.kind}")
@@ -345,7 +345,7 @@ class UndoLog:
         if location is None:
             return b""
         file, offset, _ = location
-        return read_or_nothing(file, nbytes, offset + FRAME_HEADER_BYTES + start)
+        return read_or_empty(file, nbytes, offset + FRAME_HEADER_BYTES + start)
 
     def locate(self, position: int) -> tuple[File, int, int] | None:
         """Returns the (file, offset, salt) of a record, or None if its segment is missing or has a corrupt header."""
@@ -368,7 +368,7 @@ class UndoLog:
 
     # ------------------------------------------------------------------ sequential readers
 
-    def follow(self, position: int) -> UndoLogCursor:
+    def open_cursor(self, position: int) -> UndoLogCursor:
         """Returns a cursor that keeps all records from `position` on readable."""
         cursor = UndoLogCursor(position)
         self._cursors.add(cursor)
@@ -448,14 +448,14 @@ class UndoLog:
             live_bytes=segment.live_bytes,
         )
 
-    def hold(self) -> UndoHold:
+    def pin_live_segments(self) -> UndoSegmentPin:
         """Keeps the currently live records readable, even if they are released, until the result is discarded."""
-        pin = UndoHold(frozenset(segment_id for segment_id, segment in self._segments.items() if segment.live_bytes))
+        pin = UndoSegmentPin(frozenset(segment_id for segment_id, segment in self._segments.items() if segment.live_bytes))
         self._pins.add(pin)
         return pin
 
     @property
-    def held_segments(self) -> set[int]:
+    def pinned_segments(self) -> set[int]:
         return {segment_id for pin in self._pins for segment_id in pin.segment_ids}
 
     def filter_unreferenced(self, segment_ids: Iterable[int]) -> set[int]:
@@ -463,7 +463,7 @@ class UndoLog:
         # A cursor may point to the start of a segment that does not exist yet. Subtracting 1 retains the preceding
         # segment, whose id would otherwise be reused.
         first_needed_id = min(((cursor.position - 1) >> OFFSET_BITS for cursor in self._cursors), default=inf)
-        return {segment_id for segment_id in segment_ids if segment_id < first_needed_id} - self.held_segments
+        return {segment_id for segment_id in segment_ids if segment_id < first_needed_id} - self.pinned_segments
 
     def dead_segments(self) -> list[int]:
         """Returns segments without live records. The durable checkpoint may still refer to them, so they are dropped
@@ -522,7 +522,7 @@ class UndoLog:
         return sum(segment.capacity for segment in self._segments.values())
 
     @property
-    def bytes_on_disk(self) -> int:
+    def bytes_allocated_with_spare(self) -> int:
         """The disk space of the entire log: `bytes_allocated` plus the spare file."""
         return self.bytes_allocated + (self._directory.segment_bytes if self._directory.is_spare_allocated else 0)
 
@@ -536,7 +536,7 @@ class UndoLog:
 def _read_segment_header(file: File, segment_id: int, incarnation: bytes) -> SegmentHeader | None:
     """Returns a segment's header, or None if it is corrupt or belongs to another segment or data directory."""
     try:
-        header = unpack_segment_header(file.pread(SEGMENT_HEADER_BYTES, 0), file.path, Purpose.UNDO)
+        header = unpack_segment_header(file.pread(SEGMENT_HEADER_BYTES, 0), file.path, LogKind.UNDO)
         require_incarnation(file.path, header, incarnation)
     except Corrupt:
         return None

@@ -24,7 +24,7 @@ from lastgood_server.node.checkpoint.verify import inspect_journal
 from lastgood_server.wal.checks import Corrupt, invariant
 from lastgood_server.wal.frame import (
     SEGMENT_HEADER_BYTES,
-    Purpose,
+    LogKind,
     SegmentHeader,
     pack_frame_header,
     pack_segment_header,
@@ -63,7 +63,7 @@ def journal_segment_sealed(raw: bytes) -> None:
     The input is a sequence of records: kind u8, last synced record u8, payload size u8, payload.
     """
     # This is the first segment of an empty journal, with no term or vote.
-    header = SegmentHeader(int(Purpose.JOURNAL), 0, 1, SALT, 1, 1, 0, 0, 0, 0, None)
+    header = SegmentHeader(int(LogKind.JOURNAL), 0, 1, SALT, 1, 1, 0, 0, 0, 0, None)
     segment = bytearray(pack_segment_header(header))
     seq = 1
     offset = 0

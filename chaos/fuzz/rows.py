@@ -13,17 +13,17 @@ from lastgood_server.node.checkpoint.rows import (
     SpaceRow,
     WindowRow,
     decode,
-    seal,
+    append_checksum,
     unpack_leaf,
     unpack_table,
-    unseal,
+    verify_and_strip_checksum,
 )
 from lastgood_server.node.log.results import KvRow, UpdateInfo
 from lastgood_server.node.pages.damage import LocalCorruption
-from lastgood_server.node.state.image import KeyImage, SessionImage, StageImage
+from lastgood_server.node.state.image import IdempotencyKeyImage, SessionImage, StageImage
 from lastgood_server.node.state.packed_checkpoint import check_packed, decode_checkpoint_row
 from lastgood_server.node.tables.keys import KvChange
-from lastgood_server.node.undo.record import Pieces, decode_record
+from lastgood_server.node.undo.record import BlobPieces, decode_record
 from lastgood_server.wal.checks import Corrupt, invariant
 
 FILE_PATH: Final = "p"
@@ -32,11 +32,11 @@ ROW_TYPES: Final = (
     SpaceRow,
     SnapshotRow,
     WindowRow,
-    KeyImage,  # the stored result for an idempotency key
+    IdempotencyKeyImage,  # the stored result for an idempotency key
     SessionImage,
     StageImage,
     UpdateInfo,
-    Pieces,  # the location of a blob in the undo log
+    BlobPieces,  # the location of a blob in the undo log
     KvRow,
     KvChange,
 )
@@ -56,7 +56,7 @@ def checkpoint_row(raw: bytes) -> None:
     if not raw:
         return
     row_type = ROW_TYPES[raw[0] % len(ROW_TYPES)]
-    value = unseal(FILE_PATH, "t", b"k", seal(b"k", raw[1:]))  # adds a checksum, then verifies and removes it
+    value = verify_and_strip_checksum(FILE_PATH, "t", b"k", append_checksum(b"k", raw[1:]))  # adds a checksum, then verifies and removes it
     try:
         decode(value, row_type, FILE_PATH)
     except Corrupt as error:

@@ -17,7 +17,7 @@ from typing import Any
 import uvloop
 
 from lastgood_server.chaos.network.proxy import HOST, ProxyNetwork
-from lastgood_server.cluster.storage.directory_lock import DataLock
+from lastgood_server.cluster.storage.directory_lock import DirectoryLock
 from lastgood_server.tools.local_proxies import CONTROL_SOCKET, LINKS_FILE
 
 
@@ -47,6 +47,6 @@ async def serve(links: list[dict[str, Any]]) -> None:
 
 
 if __name__ == "__main__":
-    DataLock.take(sys.argv[1])
+    DirectoryLock.take(sys.argv[1])
     os.chdir(sys.argv[1])
     uvloop.run(serve(json.loads(Path(LINKS_FILE).read_bytes())))

@@ -39,7 +39,7 @@ class CoreState:
         # Member ID -> its Raft, bulk and HTTP addresses in this node's configuration file.
         self.addresses: Mapping[str, tuple[str, str, str]] = {}
         self.wall_ms: Callable[[], int] = lambda: 0  # for timestamps and new terms, never for timeouts
-        self.on_members: Callable[[], None] | None = None  # called when `Membership.contacts` may have changed
+        self.on_contacts_changed: Callable[[], None] | None = None  # called when `Membership.contacts` may have changed
         # While the state is invalid (corrupt or diverged), this node does not apply entries, serve reads or campaign.
         self.state_invalid = state_invalid
         self.is_disk_full = False  # the disk is too full for commands that need space, so another node should lead
@@ -55,7 +55,7 @@ class CoreState:
             progress = self.peers[peer_id] = Progress(peer_id)
         return progress
 
-    def visible_commit(self) -> int:
+    def visible_commit_index(self) -> int:
         """Returns the index of the last entry that is committed and, on a leader, also durable locally.
 
         A sole voter is a quorum, so the engine commits its entries before they are synced.
@@ -67,7 +67,7 @@ class CoreState:
 
     def has_committed_in_its_term(self) -> bool:
         """True once an entry of the current term is committed, including the command of `open_term` if any."""
-        commit_index = self.visible_commit()
+        commit_index = self.visible_commit_index()
         return (
             self.journal.term_at(commit_index) == self.engine.term
             and (self.engine.term, commit_index) >= self._term_opening_entry

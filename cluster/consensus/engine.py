@@ -118,7 +118,7 @@ class Engine:
                 raftMinTimeout=settings.election_min_s,
                 raftMaxTimeout=settings.election_max_s,
                 connectionTimeout=max(3.5, settings.election_max_s),
-                leaderFallbackTimeout=settings.fallback_s,
+                leaderFallbackTimeout=settings.quorum_timeout_s,
                 logCompactionMinEntries=UNREACHABLE_THRESHOLD,
                 logCompactionMinTime=UNREACHABLE_THRESHOLD,
             ),

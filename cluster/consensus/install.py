@@ -126,7 +126,7 @@ class Installer:
             "first": core.journal.first_index,
             "terms": core.journal.log.terms.newest(TERMS_KEPT),
             "base": list(astuple(base)),
-            "commit_index": core.visible_commit(),
+            "commit_index": core.visible_commit_index(),
         }
         return core.wire.queue(peer, request)
 

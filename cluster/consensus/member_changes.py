@@ -19,7 +19,7 @@ from lastgood_server.cluster.consensus.core_state import CoreState
 from lastgood_server.cluster.consensus.membership import Membership
 from lastgood_server.cluster.consensus.progress import Progress
 from lastgood_server.cluster.consensus.seams import (
-    Declined,
+    MemberChangeDeclined,
     EntryCommitted,
     NotLeader,
     NotSubmitted,
@@ -65,13 +65,13 @@ class MembershipChanger:
                 # Until the entry that added the member is committed, it can be lost with its leader.
                 return done(EntryCommitted(0, None) if self._is_ready_for_change() else PREVIOUS_CHANGE_PENDING)
             return done(
-                Declined("conflict", f"{member.id} is a member, with other addresses: update it, or remove it first")
+                MemberChangeDeclined("conflict", f"{member.id} is a member, with other addresses: update it, or remove it first")
             )
         conflict = _address_conflict(member, with_addresses) or self._conflicting_change(None)
         if conflict is not None:
             return done(conflict)
         if len(configuration.members) >= MEMBERS_MAX:
-            return done(Declined("conflict", f"the cluster has {MEMBERS_MAX} members, that is the limit"))
+            return done(MemberChangeDeclined("conflict", f"the cluster has {MEMBERS_MAX} members, that is the limit"))
         learner = msgspec.structs.replace(member, incarnation="", voter=False, since=configuration.number + 1)
         return self._append(with_addresses.with_member(learner), done, request_id)
 
@@ -87,7 +87,7 @@ class MembershipChanger:
         member = configuration.find(addresses.id)
         if member is None:
             return done(
-                Declined("not_found", f"there is no member {addresses.id!r}; there are {_member_ids(configuration)}")
+                MemberChangeDeclined("not_found", f"there is no member {addresses.id!r}; there are {_member_ids(configuration)}")
             )
         updated_member = msgspec.structs.replace(
             member, raft=addresses.raft, bulk=addresses.bulk, http=addresses.http, since=configuration.number + 1
@@ -108,7 +108,7 @@ class MembershipChanger:
             return done(PREVIOUS_CHANGE_PENDING)
         if member is None:
             return done(
-                Declined("not_found", f"there is no member {member_id!r}; there are {_member_ids(configuration)}")
+                MemberChangeDeclined("not_found", f"there is no member {member_id!r}; there are {_member_ids(configuration)}")
             )
         conflict = self._conflicting_change(member_id)
         if conflict is not None:
@@ -118,7 +118,7 @@ class MembershipChanger:
             if conflict is not None:
                 return done(conflict)
         if member_id == self._core.settings.node_id:
-            return done(Declined("leads", f"{member_id} leads"))
+            return done(MemberChangeDeclined("leads", f"{member_id} leads"))
         return self._append(self._with_addresses(configuration).without(member_id), done, request_id)
 
     # ---------------------------------------------------------------- promotion of learners
@@ -165,7 +165,7 @@ class MembershipChanger:
         """True if no change is in progress, and an entry of the current term is committed."""
         core = self._core
         is_committed = (
-            core.has_committed_in_its_term() and self._membership.configuration_index <= core.visible_commit()
+            core.has_committed_in_its_term() and self._membership.configuration_index <= core.visible_commit_index()
         )
         return is_committed and not self._proposing
 
@@ -183,27 +183,27 @@ class MembershipChanger:
             return NotSubmitted(f"no majority of the {voter_count} voters answers")
         return None
 
-    def _conflicting_change(self, id_to_remove: str | None) -> Declined | None:
+    def _conflicting_change(self, id_to_remove: str | None) -> MemberChangeDeclined | None:
         """Returns a refusal if another change is in progress. A joining learner does not block its own removal."""
         learner = self._configuration.joining
         if learner is not None and learner.id != id_to_remove:
-            return Declined(
+            return MemberChangeDeclined(
                 "conflict", f"another change is in progress: {learner.id} is joining; wait for it or remove it"
             )
         if not self._is_ready_for_change():
-            return Declined("conflict", "another change is in progress: it is not committed yet")
+            return MemberChangeDeclined("conflict", "another change is in progress: it is not committed yet")
         return None
 
-    def _quorum_conflict(self, member_id: str) -> Declined | None:
+    def _quorum_conflict(self, member_id: str) -> MemberChangeDeclined | None:
         """Returns a refusal if removing this voter would leave the cluster without a responsive quorum."""
         remaining_ids = self._configuration.voters - {member_id}
         if not remaining_ids:
-            return Declined("conflict", f"{member_id} is the last voter")
+            return MemberChangeDeclined("conflict", f"{member_id} is the last voter")
         responsive_ids = {peer.id for peer in self._responsive_voters()} | {self._core.settings.node_id}
         responsive_ids &= remaining_ids
         if 2 * len(responsive_ids) > len(remaining_ids):
             return None
-        return Declined(
+        return MemberChangeDeclined(
             "conflict",
             f"without {member_id} the cluster has the voters {', '.join(sorted(remaining_ids))}, of which only "
             f"{', '.join(sorted(responsive_ids)) or 'none'} answer: no majority. Remove one that does not answer",
@@ -247,10 +247,10 @@ def _ignore_outcome(_outcome: Outcome) -> None:
     """Ignores the outcome of a change: the next tick checks again."""
 
 
-def _address_conflict(member: MemberRecord, configuration: Configuration) -> Declined | None:
+def _address_conflict(member: MemberRecord, configuration: Configuration) -> MemberChangeDeclined | None:
     for other in configuration.members:
         if other.id != member.id and {member.raft, member.bulk, member.http} & {other.raft, other.bulk, other.http}:
-            return Declined("conflict", f"an address of {member.id} is that of member {other.id}")
+            return MemberChangeDeclined("conflict", f"an address of {member.id} is that of member {other.id}")
     return None
 
 

@@ -33,7 +33,7 @@ from lastgood_server.node.log.commands import (
     InitCluster,
     configuration_of,
     decode_command,
-    level_of,
+    required_build_of,
 )
 from lastgood_server.node.log.levels import require_level
 from lastgood_server.node.log.members import Configuration, MemberRecord
@@ -70,7 +70,7 @@ class Membership:
         # The ID of a learner whose incarnation is still unknown, and the index of the configuration that lists it.
         self._awaited_learner: tuple[str, int] | None = None
         self.followers: list[Progress] = []  # the other members whose incarnation is recorded, by id
-        self._bootstrap_at = core.io.now() + core.settings.founding_wait_s
+        self._bootstrap_at = core.io.now() + core.settings.bootstrap_wait_s
         self._activate_configuration()
 
     def restore(self) -> None:
@@ -212,7 +212,7 @@ class Membership:
         """
         if len(command) == 1:  # the engine's no-op or a snapshot placeholder
             return False
-        required_build = level_of(command)
+        required_build = required_build_of(command)
         if required_build is not None:
             require_level(required_build, self._core.settings.build)
         if not self._configurations:
@@ -311,8 +311,8 @@ class Membership:
             self._awaited_learner = (learner.id, self.configuration_index)
 
     def _notify_host(self) -> None:
-        if self._core.on_members is not None:
-            self._core.on_members()
+        if self._core.on_contacts_changed is not None:
+            self._core.on_contacts_changed()
 
     # ---------------------------------------------------------------- connections and reports from peers
     def contacts(self) -> dict[str, MemberRecord | None]:

@@ -34,7 +34,7 @@ class Proposals:
     @property
     def uncommitted_count(self) -> int:
         """The number of commands that are not committed yet, and that the next leader might therefore lack."""
-        commit = self._core.visible_commit()
+        commit = self._core.visible_commit_index()
         return len(self.queue) + sum(index > commit for index in self._pending)
 
     def check_size(self, command: bytes) -> None:

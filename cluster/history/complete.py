@@ -86,7 +86,7 @@ class ClusterHistory:
 
     async def own_coverage(self, uid: int, low: int, high: int) -> Coverage:
         """Returns the parts of a range that are in neither the undo log nor the archive of this node."""
-        high = min(high, self._machine.version_reader.undo_from_lvc(uid, high))
+        high = min(high, self._machine.version_reader.oldest_lvc_in_undo_window(uid, high))
         if low >= high or is_same_state(low, high):
             return Coverage([], is_final=True, oldest_lvc=low)
         if self._archivist is None or not self._archivist.is_enabled:
@@ -155,7 +155,7 @@ class ClusterHistory:
             # change. Such a step has no author, so the check for gaps is skipped only if all steps have one.
             if all(step.author for step in steps):
                 return steps
-        gaps = (await self.own_coverage(uid, steps[-1].lvc, steps[0].newer_lvc)).holes
+        gaps = (await self.own_coverage(uid, steps[-1].lvc, steps[0].newer_lvc)).missing_ranges
         if not gaps:
             return list(steps)
         _, newest_gap_high = gaps[0]
@@ -187,7 +187,7 @@ class ClusterHistory:
         authors = await self.own_authors(uid, low, high)
         if _count_attributed(authors) == high - low or not self._peers.members:
             return authors
-        boundaries = {lvc for gap in (await self.own_coverage(uid, low, high)).holes for lvc in gap}
+        boundaries = {lvc for gap in (await self.own_coverage(uid, low, high)).missing_ranges for lvc in gap}
         # Each member may have different parts of this node's gaps. The range is therefore split at the boundaries
         # of all gaps, and each piece is taken from the member that knows the most about it.
         if boundaries:

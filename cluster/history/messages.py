@@ -15,7 +15,7 @@ import zstandard
 
 from lastgood.api.operation import Request
 from lastgood_server.node.archive.gaps import Gap
-from lastgood_server.node.archive.run_copy import Parcel
+from lastgood_server.node.archive.run_copy import RunBatch
 from lastgood_server.node.archive.sample_copy import SampleOffer
 from lastgood_server.node.archive.step import AuthorSummary, ReverseDelta
 from lastgood_server.node.archive.worker import Coverage
@@ -77,7 +77,7 @@ class GetRuns(_Query):
     that it lacks these changes.
     """
 
-    response = tuple[Parcel, bool]
+    response = tuple[RunBatch, bool]
     index: int
     gaps: list[Gap]
     since_ms: int

@@ -19,11 +19,11 @@ from lastgood_server.cluster.history.sweep import THROTTLE_RATIO, Sweep, SweepIn
 from lastgood_server.node.archive import sample_copy
 from lastgood_server.node.archive.deltas import StateRef
 from lastgood_server.node.archive.gaps import Gap, GapKind
-from lastgood_server.node.archive.retention_tiers import MINUTE_MS, SPANS_MS
+from lastgood_server.node.archive.retention_tiers import MINUTE_MS, TIER_INTERVAL_MS
 from lastgood_server.node.archive.run_copy import PARCEL_BYTES, HistoryRejected
-from lastgood_server.node.archive.runs import Runs
+from lastgood_server.node.archive.runs import ChangesDatabase
 from lastgood_server.node.archive.sample_copy import SampleOffer
-from lastgood_server.node.archive.sampling import Samples
+from lastgood_server.node.archive.sampling import SamplesDatabase
 from lastgood_server.node.pages.digest import LEAF_PAGES, page_digest
 
 GAP_TOLERANCE_MS: Final = MINUTE_MS  # a distance between samples may exceed their tier's interval by this much
@@ -41,7 +41,7 @@ class GapOffers(NamedTuple):
 
 def _leaves_gap(offer: SampleOffer, unsampled: Gap) -> bool:
     """Returns whether the offered sample is older than thinning explains, which means that its member has a gap too."""
-    return unsampled.until_ms - offer.newest_sample.until_ms > SPANS_MS[offer.tier] + GAP_TOLERANCE_MS
+    return unsampled.until_ms - offer.newest_sample.until_ms > TIER_INTERVAL_MS[offer.tier] + GAP_TOLERANCE_MS
 
 
 def _rank_offer(unsampled: Gap, member_offer: tuple[str, SampleOffer]) -> tuple[int, ...]:
@@ -49,7 +49,7 @@ def _rank_offer(unsampled: Gap, member_offer: tuple[str, SampleOffer]) -> tuple[
     _, offer = member_offer
     if _leaves_gap(offer, unsampled):
         return 0, offer.newest_sample.lvc
-    return 1, -offer.tier, offer.has_rows
+    return 1, -offer.tier, offer.can_supply_rows
 
 
 def _page_digests(state: StateRef, pages: range) -> list[bytes]:
@@ -80,20 +80,20 @@ class SampleSweep:
                 elif offers.is_conclusive:
                     settled_gaps.append(gap)
                     if not offers.has_complete_source:
-                        unsampled = await self._run_on_samples(gap, partial(sample_copy.hole_in, gap=gap))
+                        unsampled = await self._run_on_samples(gap, partial(sample_copy.newest_unsampled_range, gap=gap))
                         if unsampled is not None:
                             await self._finish_range(gap, is_filled=False)
             self._sweep.raise_if_interrupted()
             await self._sweep.run_on_changes(partial(_remove_gaps, gaps=settled_gaps))
 
-    async def _run_on_samples(self, gap: Gap, work: Callable[[Samples], T]) -> T | None:
+    async def _run_on_samples(self, gap: Gap, work: Callable[[SamplesDatabase], T]) -> T | None:
         """Runs throttled work on the archive's thread. Returns None if the file of samples is unavailable."""
         task = partial(self._archivist.archive.run_on_samples, gap.uid, work, None)
-        outcome: T | None = await self._archivist.thread.do_throttled(task, THROTTLE_RATIO)
+        outcome: T | None = await self._archivist.thread.run_throttled(task, THROTTLE_RATIO)
         self._sweep.raise_if_interrupted()
         return outcome
 
-    async def _write_samples(self, gap: Gap, work: Callable[[Samples], T]) -> T | None:
+    async def _write_samples(self, gap: Gap, work: Callable[[SamplesDatabase], T]) -> T | None:
         with self._sweep.peers.storing_copy([gap.uid]):
             return await self._run_on_samples(gap, work)
 
@@ -128,7 +128,7 @@ class SampleSweep:
             self.waits_for_sampler = True
             return False
         while gap.low < gap.high and (
-            unsampled := await self._run_on_samples(gap, partial(sample_copy.hole_in, gap=gap))
+            unsampled := await self._run_on_samples(gap, partial(sample_copy.newest_unsampled_range, gap=gap))
         ):
             (offers,) = await self._collect_offers([unsampled])
             peer, offer = max(offers.by_member.items(), key=partial(_rank_offer, unsampled), default=("", None))
@@ -147,7 +147,7 @@ class SampleSweep:
 
     async def _finish_range(self, unsampled: Gap, *, is_filled: bool) -> None:
         """Records that no more samples are available for a range. Unless it `is_filled`, its history is lost."""
-        await self._write_samples(unsampled, partial(sample_copy.close, unsampled=unsampled, is_filled=is_filled))
+        await self._write_samples(unsampled, partial(sample_copy.finish_unsampled_range, unsampled=unsampled, is_filled=is_filled))
         if not is_filled:
             await self._archivist.thread.do(partial(self._archivist.archive.abandon_gap, unsampled, GapKind.SAMPLES))
 
@@ -157,8 +157,8 @@ class SampleSweep:
         Returns False or None if this node cannot store the result. If the member fails, it returns True, so that the
         caller tries the remaining members.
         """
-        has_spanning_delta = await self._run_on_samples(unsampled, partial(sample_copy.is_bridged, unsampled=unsampled))
-        if offer.has_rows and not has_spanning_delta:
+        has_spanning_delta = await self._run_on_samples(unsampled, partial(sample_copy.has_delta_across, unsampled=unsampled))
+        if offer.can_supply_rows and not has_spanning_delta:
             response = await self._request_samples(peer, [unsampled], with_rows=True)
             if response:
                 ((full_offer, _),) = response
@@ -168,12 +168,12 @@ class SampleSweep:
                     )
             self._sweep.mark_failed(peer)
             return True
-        if (newer_state := await self._archivist.state_of(unsampled.uid, unsampled.high)) is None:
+        if (newer_state := await self._archivist.rebuild_sample(unsampled.uid, unsampled.high)) is None:
             return False
         newer_state = newer_state._replace(at_ms=unsampled.until_ms)
         if has_spanning_delta:
             return await self._write_samples(
-                unsampled, partial(sample_copy.split_chain_at_hole, unsampled=unsampled, newer=newer_state)
+                unsampled, partial(sample_copy.split_chain_at, unsampled=unsampled, newer=newer_state)
             )
         if (older_state := await self._fetch_state(peer, newer_state, offer)) is None:
             return True
@@ -192,7 +192,7 @@ class SampleSweep:
         if (metadata := await self._sweep.request(peer, messages.GetSample(uid, lvc))) is None:
             return None
         state = self._partial_states.get(uid, newer_state)
-        state = state._replace(lvc=lvc, epoch=metadata.epoch, size=metadata.size, at_ms=offer.newest_sample.made_ms)
+        state = state._replace(lvc=lvc, epoch=metadata.epoch, size=metadata.size, at_ms=offer.newest_sample.created_ms)
         pages_per_request = max(1, min(LEAF_PAGES, PARCEL_BYTES // state.heap.page_size))
         for leaf_number in sorted({*metadata.leaves, *state.leaves}):
             for first_page in range(leaf_number * LEAF_PAGES, (leaf_number + 1) * LEAF_PAGES, pages_per_request):
@@ -212,6 +212,6 @@ class SampleSweep:
         return state
 
 
-def _remove_gaps(runs: Runs, gaps: list[Gap]) -> None:
+def _remove_gaps(runs: ChangesDatabase, gaps: list[Gap]) -> None:
     runs.gaps.remove(GapKind.SAMPLES, gaps)
     runs.commit()

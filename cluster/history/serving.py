@@ -18,7 +18,7 @@ from lastgood_server.cluster.telemetry.metrics import Metrics
 from lastgood_server.node.archive import run_copy, sample_copy
 from lastgood_server.node.archive.deltas import StateRef
 from lastgood_server.node.archive.gaps import Gap, GapKind
-from lastgood_server.node.archive.runs import Runs
+from lastgood_server.node.archive.runs import ChangesDatabase
 from lastgood_server.node.archive.sample_copy import SampleOffer
 from lastgood_server.node.archive.step import ReverseDelta
 from lastgood_server.node.archive.worker import Archive
@@ -42,7 +42,7 @@ def _make_offers(
 ) -> list[tuple[SampleOffer | None, bool]] | None:
     """Builds the response to `GetSamples` on the archive's thread. Returns None if the archive fails meanwhile."""
 
-    def has_no_gap(runs: Runs, gap: Gap) -> bool:
+    def has_no_gap(runs: ChangesDatabase, gap: Gap) -> bool:
         return runs.gaps.is_complete and not runs.gaps.overlaps(GapKind.SAMPLES, gap)
 
     failures_before = archive.failures
@@ -106,20 +106,20 @@ class HistoryServer:
                 return await self._read_steps(query)
             case messages.GetRuns():
                 if archivist is None:
-                    return run_copy.Parcel([], []), True  # without an archive, the empty response is final
+                    return run_copy.RunBatch([], []), True  # without an archive, the empty response is final
                 return await self._read_runs(archivist, query)
             case messages.GetSamples():
                 if archivist is None:
                     return [(None, False)] * len(query.gaps)
                 return await self._offer_samples(archivist, query)
         # The remaining queries are `GetSample` and `GetPages`.
-        if archivist is None or (state := await archivist.state_of(query.uid, query.lvc)) is None:
+        if archivist is None or (state := await archivist.rebuild_sample(query.uid, query.lvc)) is None:
             return None
         return await archivist.thread.do(partial(_read_sample, state, query))
 
     def _has_applied_version(self, uid: int, lvc: int) -> bool:
         """Returns whether this node has applied version `lvc`. It may lag behind the requesting member."""
-        key = self._machine.version_reader.key_of(uid)
+        key = self._machine.version_reader.lookup_key_of(uid)
         version = None if key is None else self._machine.version_reader.current_version(key)
         if version is None:
             return False
@@ -127,7 +127,7 @@ class HistoryServer:
         return current_lvc >= lvc
 
     async def _read_steps(self, query: messages.GetSteps) -> list[ReverseDelta] | None:
-        if (key := self._machine.version_reader.key_of(query.uid)) is None:
+        if (key := self._machine.version_reader.lookup_key_of(query.uid)) is None:
             return None
         pinned = await self._reads.pin_local_version(key, query.lvc)
         if pinned.uid != query.uid:
@@ -136,13 +136,13 @@ class HistoryServer:
         is_finer = first_steps and first_steps[0].lvc > query.above
         return await self._reads.local_steps_back(pinned, query.steps_max) if is_finer else []
 
-    async def _read_runs(self, archivist: Archivist, query: messages.GetRuns) -> tuple[run_copy.Parcel, bool] | None:
+    async def _read_runs(self, archivist: Archivist, query: messages.GetRuns) -> tuple[run_copy.RunBatch, bool] | None:
         has_applied = self._machine.applied_index >= query.index
-        await archivist.recorder.catch_up({gap.uid: gap.high for gap in query.gaps})
+        await archivist.recorder.ensure_archived({gap.uid: gap.high for gap in query.gaps})
         make_batch = partial(
-            run_copy.parcel_for, gaps=query.gaps, since_ms=query.since_ms, unthinned_at_ms=query.unthinned_at_ms
+            run_copy.batch_for_gaps, gaps=query.gaps, since_ms=query.since_ms, unthinned_at_ms=query.unthinned_at_ms
         )
-        run_batch: run_copy.Parcel | None = await archivist.thread.do(
+        run_batch: run_copy.RunBatch | None = await archivist.thread.do(
             partial(archivist.archive.changes.do, make_batch, None)
         )
         return None if run_batch is None else (run_batch, has_applied and not archivist.error)
@@ -150,4 +150,4 @@ class HistoryServer:
     async def _offer_samples(self, archivist: Archivist, query: messages.GetSamples) -> object:
         if self._machine.applied_index < query.index:
             return None
-        return await archivist.thread.do(partial(_make_offers, archivist.archive, query, archivist.recorder.knows_gaps))
+        return await archivist.thread.do(partial(_make_offers, archivist.archive, query, archivist.recorder.knows_all_gaps))

@@ -38,7 +38,7 @@ def find_references(registry: Registry, heap: Heap, slots: Iterable[int]) -> Ite
     scanned_leaves: list[Leaf] = []  # keeps the leaves alive while their ids are in use
     step_count = 0
     for uid in registry.by_uid:
-        tables = registry.spaces.tables_with(uid, heap, target_slots)
+        tables = registry.spaces.tables_referring_to(uid, heap, target_slots)
         space_name = registry.spaces.name_of(uid) if tables else ""
         for snapshot, leaves in tables:
             for leaf_number, leaf in list(leaves.items()):

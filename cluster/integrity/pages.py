@@ -25,7 +25,7 @@ from lastgood_server.cluster.transfer import frames
 from lastgood_server.cluster.transfer.frames import InvalidTransferData
 from lastgood_server.cluster.transfer.settings import PeerAddress
 from lastgood_server.node.machine import StateMachine
-from lastgood_server.node.pages.damage import Repairable
+from lastgood_server.node.pages.damage import RepairableCorruption
 from lastgood_server.node.pages.heap import HASHED, CorruptSlot, Heap, HeapSet, SlotStillCorrupt
 
 log = get_log("cluster.repair")
@@ -125,9 +125,9 @@ class PageRepairer:
         self._corrupt_pages: dict[tuple[int, int], CorruptPage] = {}  # by (page size, slot)
         self._unreachable_peers: set[str] = set()  # their last request failed, so they are tried last
         # Each list holds one callback, and is emptied by the repair or the timeout, whichever comes first.
-        self._waiters: list[tuple[Repairable, list[RepairCallback]]] = []
+        self._waiters: list[tuple[RepairableCorruption, list[RepairCallback]]] = []
         self._wake = asyncio.Event()
-        machine.repairs = True  # apply now waits for the repair of a corrupt page
+        machine.host_repairs_corruption = True  # apply now waits for the repair of a corrupt page
         heaps.set_corruption_callback(self.report_corrupt_slot)
 
     # ------------------------------------------------------------ interface
@@ -144,7 +144,7 @@ class PageRepairer:
         """Schedules the repair of a slot. May be called from any thread."""
         self._post(partial(self._begin_repair, heap, slot))
 
-    def when_settled(self, damage: Repairable, timeout_s: float, done: RepairCallback) -> None:
+    def call_when_repaired(self, damage: RepairableCorruption, timeout_s: float, done: RepairCallback) -> None:
         """Calls `done(None)` when the operation that hit `damage` can be retried, or `done(reason)` on timeout."""
         pending_callback = [done]
         self._waiters.append((damage, pending_callback))
@@ -157,13 +157,13 @@ class PageRepairer:
         asyncio.get_running_loop().call_later(timeout_s, on_timeout)
         self._wake.set()
 
-    def _describe_failure(self, damage: Repairable) -> str:
+    def _describe_failure(self, damage: RepairableCorruption) -> str:
         page = self._page_of(damage)
         if page is None or not page.last_error:
             return f"{damage}; the repair is not done yet"
         return f"{page.location} is corrupt on this node: {page.last_error}"
 
-    def _page_of(self, damage: Repairable | None) -> CorruptPage | None:
+    def _page_of(self, damage: RepairableCorruption | None) -> CorruptPage | None:
         return (
             self._corrupt_pages.get((damage.heap.page_size, damage.slot)) if isinstance(damage, CorruptSlot) else None
         )
@@ -196,7 +196,7 @@ class PageRepairer:
             elif loop.time() - blocked_since_s > APPLY_BLOCKED_S_MAX:
                 self._on_stuck(self._is_unobtainable(self._machine.waits_for))
 
-    def _is_unobtainable(self, damage: Repairable | None) -> bool:
+    def _is_unobtainable(self, damage: RepairableCorruption | None) -> bool:
         page = self._page_of(damage)
         return page is not None and (page.unanimous_misses >= UNANIMOUS_MISSES_MAX or page.misses >= MISSES_MAX)
 
@@ -218,7 +218,7 @@ class PageRepairer:
         """Tries once to repair every corrupt page, in batches."""
         for page_size in sorted({size for size, _ in self._corrupt_pages}):
             pages = [page for (size, _), page in self._corrupt_pages.items() if size == page_size]
-            pages_per_frame = max(1, frames.FRAME_BYTES // page_size)
+            pages_per_frame = max(1, frames.BASELINE_FRAME_BYTES // page_size)
             for start in range(0, len(pages), pages_per_frame):
                 await self._repair_batch(pages[start : start + pages_per_frame])
 
@@ -226,7 +226,7 @@ class PageRepairer:
         """Requests pages from one peer after another. They must have the same size, and fit into one frame."""
         heap = batch[0].heap
         await self._identify_pages(batch)
-        while heap.released:  # a deleted space leaves too many unused page tables to free in one step
+        while heap.pending_releases:  # a deleted space leaves too many unused page tables to free in one step
             heap.collect_some()
             await asyncio.sleep(0)
         missing_pages = [page for page in batch if not self._release_if_unneeded(page)]
@@ -319,7 +319,7 @@ class PageRepairer:
 
     def _release(self, page: CorruptPage) -> None:
         self._corrupt_pages.pop((page.heap.page_size, page.slot), None)
-        page.heap.drop(page.slot)
+        page.heap.release_slot(page.slot)
         self._wake_waiters()
 
     def _wake_waiters(self) -> None:

@@ -19,7 +19,7 @@ from lastgood_server.cluster.integrity.pages import PageRepairer
 from lastgood_server.cluster.integrity.peer_requests import can_serve_state, fetch_pages
 from lastgood_server.cluster.integrity.scrubber import Scrubber
 from lastgood_server.cluster.service.status.feed import EventFeed
-from lastgood_server.cluster.storage.checkpoint_keeper import CheckpointKeeper
+from lastgood_server.cluster.storage.checkpoint_keeper import CheckpointScheduler
 from lastgood_server.cluster.storage.node_storage import NodeStorage
 from lastgood_server.cluster.telemetry.logs import get_log
 from lastgood_server.cluster.telemetry.metrics import Metrics
@@ -49,7 +49,7 @@ class NodeRepairs:
         storage: NodeStorage,
         transfers: NodeTransfers,
         replica: Replica,
-        keeper: CheckpointKeeper,
+        keeper: CheckpointScheduler,
         feed: EventFeed,
         loop: asyncio.AbstractEventLoop,
         on_fatal: Callable[[BaseException], None],
@@ -84,7 +84,7 @@ class NodeRepairs:
             on_fatal=on_fatal,
             on_stuck=self._on_apply_blocked,
         )
-        self.damages = LogRepairer(
+        self.log_repairer = LogRepairer(
             journal=storage.journal,
             keeper=keeper,
             drop_segment=replica.drop_journal_through,
@@ -97,7 +97,7 @@ class NodeRepairs:
             now=now,
             bytes_per_s=config.scrub_bytes_per_s,
             pause_s=config.scrub_pause_ms / 1000,
-            on_pass=lambda report: self.damages.on_scrub_pass(),
+            on_pass=lambda report: self.log_repairer.on_scrub_pass(),
         )
         self._verify_count = 0
         self._verified_index = 0
@@ -107,19 +107,19 @@ class NodeRepairs:
 
     def _plan_pass(self, report: ScrubReport) -> list[Steps]:
         storage = self._storage
-        log_repairer = self.damages
+        log_repairer = self.log_repairer
         return [
             journal_steps(storage.journal, report, log_repairer.report_journal_damage),
             row_steps(self._keeper.checkpointer, report, log_repairer.report_checkpoint_damage),
             undo_steps(
-                lambda: storage.machine.registry.undo_book, storage.stored.undo, report, log_repairer.report_undo_damage
+                lambda: storage.machine.registry.undo_index, storage.stored.undo, report, log_repairer.report_undo_damage
             ),
             heap_steps(storage.heaps, report),
         ]
 
     @property
     def repairing(self) -> bool:
-        return self.repairer.repairing or self.damages.unrepaired_count > 0
+        return self.repairer.repairing or self.log_repairer.unrepaired_count > 0
 
     def on_damage(self, damage: Corrupt | LocalCorruption) -> None:
         """Handles damage that a read has found.
@@ -129,12 +129,12 @@ class NodeRepairs:
         """
         undo = self._storage.stored.undo
         if isinstance(damage, LocalCorruption):
-            self.damages.on_damage(Corrupt(undo.path, 0, "this node's undo log", str(damage)))
+            self.log_repairer.on_damage(Corrupt(undo.path, 0, "this node's undo log", str(damage)))
         elif undo.contains_file(damage.path):
-            self.damages.on_damage(damage)
+            self.log_repairer.on_damage(damage)
 
     async def run(self) -> None:
-        await asyncio.gather(self.repairer.run(), self.scrubber.run(), self.damages.run())
+        await asyncio.gather(self.repairer.run(), self.scrubber.run(), self.log_repairer.run())
 
     def _on_apply_blocked(self, is_page_unobtainable: bool) -> None:
         """Handles an entry that has waited too long for a repair. A leader that cannot apply entries steps down.
@@ -204,7 +204,7 @@ class NodeRepairs:
         metrics.counters["scrub_passes"] = scrub_counts.passes
         metrics.set("pages_rotten", len(self.repairer.corrupt_pages))
         metrics.set("scrub_pass_seconds", scrub_counts.last_pass_s)
-        metrics.set("scrub_damages", self.damages.unrepaired_count)
+        metrics.set("scrub_damages", self.log_repairer.unrepaired_count)
 
     # ------------------------------------------------------------ `lastgood verify` on a running node
 

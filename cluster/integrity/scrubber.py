@@ -118,6 +118,6 @@ class Scrubber:
             step.finish(findings)
             self.counts.nbytes += report.nbytes - bytes_before
             if bytes_per_s:
-                ahead_of_schedule_s = started_s + report.paced_bytes / bytes_per_s - self._now()
+                ahead_of_schedule_s = started_s + report.cost_bytes / bytes_per_s - self._now()
                 with suppress(TimeoutError):
                     await asyncio.wait_for(self._full_speed_requested.wait(), max(ahead_of_schedule_s, 0))

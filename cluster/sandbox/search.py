@@ -9,7 +9,7 @@ from __future__ import annotations
 from time import perf_counter
 
 from lastgood_server.cluster.sandbox.judges import OlderVersionJudge, RollbackCriteria
-from lastgood_server.cluster.sandbox.tasks import Job
+from lastgood_server.cluster.sandbox.tasks import SpaceSearchJob
 from lastgood_server.cluster.sandbox.where import Binding
 from lastgood_server.node.archive.step import SearchStep
 
@@ -21,7 +21,7 @@ class LastGoodSearch:
     the attributes hold its results.
     """
 
-    def __init__(self, job: Job, criteria: RollbackCriteria, bad_bindings: list[Binding], deadline_s: float) -> None:
+    def __init__(self, job: SpaceSearchJob, criteria: RollbackCriteria, bad_bindings: list[Binding], deadline_s: float) -> None:
         self.good_contents: dict[Binding, bytes] = {}  # the newest good content of each group
         self.source_steps: list[int] = []  # indexes of the steps that lead to these contents
         self.good_groups_by_lvc: dict[int, list[int]] = {}  # as positions in the list of bad groups
@@ -31,7 +31,7 @@ class LastGoodSearch:
         self.waypoints: dict[int, bytes] = {}  # by step: the contents that a continuation of this search needs
         self._run(job, criteria, bad_bindings, deadline_s)
 
-    def _run(self, job: Job, criteria: RollbackCriteria, bad_bindings: list[Binding], deadline_s: float) -> None:
+    def _run(self, job: SpaceSearchJob, criteria: RollbackCriteria, bad_bindings: list[Binding], deadline_s: float) -> None:
         judge = OlderVersionJudge(criteria, job.content, bad_bindings)
         pending_groups = criteria.group_verdicts(dict.fromkeys(bad_bindings, True))
         groups = list(pending_groups)
@@ -77,7 +77,7 @@ class LastGoodSearch:
         self.waypoints.pop(-1, None)  # -1 stands for the current content, which needs no step
 
 
-def condense_steps(job: Job, waypoints: dict[int, bytes]) -> list[SearchStep]:
+def condense_steps(job: SpaceSearchJob, waypoints: dict[int, bytes]) -> list[SearchStep]:
     """Returns one step for each waypoint, which replaces all steps of the job since the previous waypoint."""
     trail = []
     newer = job.content

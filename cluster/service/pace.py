@@ -144,7 +144,7 @@ class ListingQueue:
         self._running = asyncio.Semaphore(running_max)
 
     @asynccontextmanager
-    async def turn(self) -> AsyncIterator[None]:
+    async def running_slot(self) -> AsyncIterator[None]:
         """Waits until a listing may run. Raises ProblemError if the queue is full."""
         with self._accepted:
             async with self._running:

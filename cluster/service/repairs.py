@@ -6,12 +6,12 @@ from collections.abc import Callable
 from typing import Protocol
 
 from lastgood.api.cluster import StorageReport
-from lastgood_server.node.pages.damage import LocalCorruption, Repairable
+from lastgood_server.node.pages.damage import LocalCorruption, RepairableCorruption
 from lastgood_server.wal.checks import Corrupt
 
 
 class PageRepairs(Protocol):
-    def when_settled(self, damage: Repairable, timeout_s: float, done: Callable[[str | None], None]) -> None:
+    def when_settled(self, damage: RepairableCorruption, timeout_s: float, done: Callable[[str | None], None]) -> None:
         """Calls `done(None)` when the read can be retried, or `done(reason)` after `timeout_s`."""
 
 

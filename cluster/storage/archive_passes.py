@@ -14,11 +14,11 @@ from lastgood_server.cluster.telemetry.logs import get_log
 from lastgood_server.node.archive import erasure, inspection
 from lastgood_server.node.archive.deltas import StateRef
 from lastgood_server.node.archive.retention_tiers import DAY_MS, MINUTE_MS, TIER_RETENTION_MS
-from lastgood_server.node.archive.sampling import Samples
+from lastgood_server.node.archive.sampling import SamplesDatabase
 from lastgood_server.node.archive.store import ChainHead
 from lastgood_server.node.archive.worker import Archive
 from lastgood_server.node.machine import StateMachine
-from lastgood_server.node.undo.record import exact_bytes_max
+from lastgood_server.node.undo.record import unsampled_state_bytes_max
 
 log = get_log("cluster.archivist")
 
@@ -29,10 +29,10 @@ CORRUPT_FILE_AGE_MS_MAX: Final = DAY_MS
 REPORTED_FAULTS_MAX: Final = 100  # in one report
 
 
-def _move_anchor_to_head(samples: Samples, head: ChainHead, state: StateRef) -> None:
+def _move_anchor_to_head(samples: SamplesDatabase, head: ChainHead, state: StateRef) -> None:
     """Replaces the anchor of a chain of deltas with `state`, the content of its head, unless the head has changed."""
     is_unchanged = samples.find_chain_head(state.uid, "lvc = ?", head.lvc) == head
-    if is_unchanged and samples.try_store_anchor(state._replace(at_ms=head.made_ms)):
+    if is_unchanged and samples.try_store_anchor(state._replace(at_ms=head.created_ms)):
         samples.delete_former_anchor(state.uid, head)
 
 
@@ -89,12 +89,12 @@ class ArchivePasses:
         """Erases the history before `before_ms`, after giving a new anchor to each chain that would lose its own."""
         archive = self._archive
         thread = self._thread
-        bytes_max = exact_bytes_max(self._machine.registry.level)
+        bytes_max = unsampled_state_bytes_max(self._machine.registry.level)
         find_heads = partial(erasure.heads_losing_anchor, before_ms=before_ms, exact_bytes_max=bytes_max)
         heads: list[tuple[int, ChainHead]] = await thread.do(partial(archive.samples.do, find_heads, []))
         for uid, head in heads:
             if head.until_ms >= before_ms and (state := await self._state_of(uid, head.lvc)) is not None:
-                await thread.do_throttled(
+                await thread.run_throttled(
                     partial(archive.samples.do, partial(_move_anchor_to_head, head=head, state=state), None)
                 )
         await thread.run_in_slices(erasure.erase(archive, before_ms, bytes_max))

@@ -49,7 +49,7 @@ class ArchiveThread:
     async def do(self, work: Callable[[], T]) -> T:
         return await in_thread(self._pool.submit, self._post, work)
 
-    async def do_throttled(self, work: Callable[[], T], pause_factor: int = SHORT_PAUSE_FACTOR) -> T:
+    async def run_throttled(self, work: Callable[[], T], pause_factor: int = SHORT_PAUSE_FACTOR) -> T:
         """Runs background work on the thread, and then pauses for `pause_factor` times its CPU time."""
 
         def run_timed() -> tuple[T, float]:
@@ -68,7 +68,7 @@ class ArchiveThread:
             until_s = self._cpu_time_s() + SLICE_S
             return any(self._cpu_time_s() > until_s for _ in steps)
 
-        while await self.do_throttled(run_slice, pause_factor):
+        while await self.run_throttled(run_slice, pause_factor):
             pass
 
     async def wait_until_readable(self) -> None:

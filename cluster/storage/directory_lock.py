@@ -32,7 +32,7 @@ class FolderBusy(Exception):
         self.pid = pid
 
 
-class DataLock:
+class DirectoryLock:
     """An exclusive lock on a data directory, held from `take` until `release` or the end of the process."""
 
     def __init__(self, directory: Path, fd: int) -> None:
@@ -40,7 +40,7 @@ class DataLock:
         self._fd = fd
 
     @classmethod
-    def take(cls, directory: str | os.PathLike[str]) -> DataLock:
+    def take(cls, directory: str | os.PathLike[str]) -> DirectoryLock:
         """Locks an existing directory. Raises FolderBusy, or OSError if the lock file cannot be created."""
         path = Path(directory).resolve()
         if str(path) in _locked_directories:
@@ -85,7 +85,7 @@ def lock_holder_pid(directory: str | os.PathLike[str]) -> int | None:
         os.close(fd)
 
 
-def pid_started_with(config: Path) -> int | None:
+def find_pid_by_config(config: Path) -> int | None:
     """Finds the process whose last arguments are `--config` and that file. Returns its pid, or None."""
     for pid in process_ids():
         with suppress(OSError):  # the process has ended meanwhile, or names another file

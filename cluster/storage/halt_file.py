@@ -13,8 +13,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-HALTED: Final = "halted"
-UNAPPLIABLE: Final = re.compile(r"\bentry (\d+) can't be applied(?: \(rollback of update (\d+)\))?")
+HALT_FILE: Final = "halted"
+FAILED_ENTRY_PATTERN: Final = re.compile(r"\bentry (\d+) can't be applied(?: \(rollback of update (\d+)\))?")
 WRITE_TIMEOUT_S: Final = 1.0  # a hanging disk must not keep the process alive
 
 
@@ -22,7 +22,7 @@ class StaysHalted(Exception):
     """Raised at start if the node has halted itself before, and the file is still there."""
 
 
-def note_halt(directory: str, reason: str) -> None:
+def write_halt_file(directory: str, reason: str) -> None:
     """Records the reason for a halt, for the next start.
 
     The file is not synced, because a failing sync may be the cause. If it is lost, the node starts as after a kill.
@@ -30,7 +30,7 @@ def note_halt(directory: str, reason: str) -> None:
 
     def write() -> None:
         with suppress(OSError):
-            Path(directory, HALTED).write_text(reason, encoding="utf-8")
+            Path(directory, HALT_FILE).write_text(reason, encoding="utf-8")
 
     writer = threading.Thread(target=write, daemon=True)
     writer.start()
@@ -39,16 +39,16 @@ def note_halt(directory: str, reason: str) -> None:
 
 def with_remedy(reason: str) -> str:
     """Appends instructions to the reason for a halt, if the cause is an entry that cannot be applied."""
-    match = UNAPPLIABLE.search(reason)
+    match = FAILED_ENTRY_PATTERN.search(reason)
     return reason if match is None else f"{reason}. Start the node again, then run `lastgood skip {match[1]}`"
 
 
 def require_not_halted(directory: str) -> None:
     """Raises StaysHalted, with the reason and the remedy, if the node has halted itself and must not start."""
-    path = Path(directory, HALTED)
+    path = Path(directory, HALT_FILE)
     if path.exists():
         reason = path.read_text(encoding="utf-8") or "its log says why"
-        if UNAPPLIABLE.search(reason) is None:
+        if FAILED_ENTRY_PATTERN.search(reason) is None:
             raise StaysHalted(
                 f"this node halted itself: {reason}. Find the cause, then delete {path} and start it again"
             )

@@ -7,18 +7,18 @@ from typing import Final
 
 from lastgood_server.wal.disk import Disk, install_file
 
-LAST_RUN: Final = "last-run"
+LAST_RUN_FILE: Final = "last-run"
 STOPPED: Final = b"stopped\n"
 RUNNING: Final = b"running\n"
 
 
-def begin_run(disk: Disk, directory: str) -> str | None:
+def record_startup(disk: Disk, directory: str) -> str | None:
     """Records that a node is running in this directory, and returns how the previous run ended.
 
     The result is `stopped` after a clean shutdown, `cut_off` after an unclean one (a kill, halt or power failure), and
     None if unknown.
     """
-    path = f"{directory}/{LAST_RUN}"
+    path = f"{directory}/{LAST_RUN_FILE}"
     previous_outcome = None
     if disk.exists(path):
         file = disk.open(path)
@@ -30,8 +30,8 @@ def begin_run(disk: Disk, directory: str) -> str | None:
     return previous_outcome
 
 
-def end_run(disk: Disk, directory: str) -> None:
-    _write(disk, f"{directory}/{LAST_RUN}", STOPPED)
+def record_clean_shutdown(disk: Disk, directory: str) -> None:
+    _write(disk, f"{directory}/{LAST_RUN_FILE}", STOPPED)
 
 
 def _write(disk: Disk, path: str, content: bytes) -> None:

@@ -32,7 +32,7 @@ INVALID_MARKER_FILE: Final = "void"
 STATE_DIRECTORIES: Final = (CHECKPOINT_DIRECTORY, HEAP_DIRECTORY, UNDO_DIRECTORY, "transfer")
 
 
-class LostState:
+class StateReplacer:
     """Invalidates this node's state, and cleans up after it has been replaced. Used only on the event loop.
 
     `kind` and `reason` describe why the state was last invalidated. `submit` runs a task on a worker thread.

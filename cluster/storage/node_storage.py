@@ -35,7 +35,7 @@ from lastgood_server.node.pages.heap import HeapSet
 from lastgood_server.node.state.image import Base
 from lastgood_server.wal.checks import Corrupt, InvariantViolation
 from lastgood_server.wal.disk import Disk
-from lastgood_server.wal.frame import NO_OWNER
+from lastgood_server.wal.frame import NO_INCARNATION
 from lastgood_server.wal.journal import JournalConfig, RaftJournal
 from lastgood_server.wal.segments import SUFFIX
 from lastgood_server.wal.undo_log import UndoConfig
@@ -93,12 +93,12 @@ def open_node(config: NodeConfig, system: StorageSystem, pool: Pool, post: Post)
 class NodeStorage:
     """The open files in the directory `config.data`, and a state machine restored from the newest durable checkpoint.
 
-    If the state was corrupt, `damage` is the reason, and `must_fetch` is True if a snapshot transfer is needed before
+    If the state was corrupt, `damage` is the reason, and `needs_snapshot_transfer` is True if a snapshot transfer is needed before
     any entry is applied. Opening raises FolderDamaged for corruption that no peer can repair, FailStop or OSError.
     """
 
     def __init__(
-        self, config: NodeConfig, system: StorageSystem, pool: Pool | Executor, post: Post, *, owner: bytes = NO_OWNER
+        self, config: NodeConfig, system: StorageSystem, pool: Pool | Executor, post: Post, *, owner: bytes = NO_INCARNATION
     ) -> None:
         """`post` runs a call on the event loop, and `owner` is the unique ID (incarnation) of the data directory."""
         directory = self._directory = posixpath.normpath(config.data)
@@ -128,11 +128,11 @@ class NodeStorage:
             + SPARE_BATCHES * config.batches_in_flight_max * config.batch_bytes_max,
         )
         self.machine.checkpoint_base = lambda: self.stored.base
-        if self.stored.recovered is not None:
-            self.machine.restore(self.stored.recovered)
+        if self.stored.recovered_state is not None:
+            self.machine.restore(self.stored.recovered_state)
 
     @property
-    def must_fetch(self) -> bool:
+    def needs_snapshot_transfer(self) -> bool:
         """Whether a snapshot transfer is needed, because the state is corrupt and the journal cannot rebuild it."""
         return self.damage is not None and self._is_journal_compacted
 
@@ -179,7 +179,7 @@ class NodeStorage:
             build=self._system.build,
         )
         # The ballast is a file that reserves disk space for emergencies.
-        self.journal.on_disk_full(self.stored.ballast.release_bytes)
+        self.journal.set_disk_full_callback(self.stored.ballast.release_bytes)
         verify_heap_sample(self.heaps)
 
     def _close_files(self) -> None:

@@ -38,14 +38,14 @@ from lastgood_server.node.archive.records import (
 from lastgood_server.node.archive.retention_tiers import FOREVER_MS, MINUTE_MS
 from lastgood_server.node.archive.run import NewestVersion
 from lastgood_server.node.archive.run_lookup import newest_versions_in
-from lastgood_server.node.archive.runs import ArchiveProgress, Runs, StateCopy, split_into_blocks
+from lastgood_server.node.archive.runs import ArchiveProgress, ChangesDatabase, StateCopy, split_into_blocks
 from lastgood_server.node.archive.sampling import DiskBudget
 from lastgood_server.node.archive.worker import LEAST_BYTES, Archive
 from lastgood_server.node.machine import StateMachine
 from lastgood_server.node.pages.heap import CorruptSlot
 from lastgood_server.node.pages.page_table import read_leaves
 from lastgood_server.node.state.registry import Registry
-from lastgood_server.node.undo.record import exact_bytes_max
+from lastgood_server.node.undo.record import unsampled_state_bytes_max
 from lastgood_server.node.writes.catalogue import is_receiving
 from lastgood_server.wal.checks import Corrupt
 from lastgood_server.wal.undo_log import Extent, UndoLog, UndoLogCursor
@@ -75,7 +75,7 @@ def _copy_state(registry: Registry, uid: int) -> StateCopy | None:
     if (first_page := registry.spaces.first_page(uid)) is None:
         return None
     space, heap, slot = first_page
-    prefix_bytes = exact_bytes_max(registry.level)
+    prefix_bytes = unsampled_state_bytes_max(registry.level)
     with suppress(CorruptSlot):
         if not is_receiving(registry.spaces.name_of(uid)):
             if (nbytes := min(space.size, prefix_bytes)) <= heap.page_size:
@@ -103,7 +103,7 @@ def _copy_states(registry: Registry, uids: list[int]) -> tuple[list[int], dict[i
 
 def _records_by_block(collector: RecordCollector, uids: list[int], copies: Mapping[int, StateCopy]) -> list[Records]:
     """Returns the changes of these spaces in small parts, because the event loop rarely gets the GIL during a task."""
-    return [*split_into_blocks(collector.of(uids[0], uids[-1]), copies)]
+    return [*split_into_blocks(collector.records_between(uids[0], uids[-1]), copies)]
 
 
 class Recorder:
@@ -131,9 +131,9 @@ class Recorder:
         self._registry = machine.registry  # the state that the unarchived records belong to
         self._invalid_registry: Registry | None = None  # a corrupt or diverged state, whose records are discarded
         # Position 0 retains the whole undo log until the file reveals where to resume. None means no archiving.
-        self._cursor: UndoLogCursor | None = undo.follow(0)
+        self._cursor: UndoLogCursor | None = undo.open_cursor(0)
         self._startup_position = undo.tail  # earlier records were written before this process started
-        self._runs: Runs | None = None  # the open file that the cursor belongs to
+        self._runs: ChangesDatabase | None = None  # the open file that the cursor belongs to
         self._lock = asyncio.Lock()  # held while a period is written or spaces are reconciled
         self._unarchived_read_lock = asyncio.Lock()  # only one read at a time holds the current period in memory
         self._uids_being_written: set[int] | None = None  # None means that any space may have unarchived changes
@@ -157,7 +157,7 @@ class Recorder:
             self._change_tracker.unarchived_uids = set()
             self._adopt_current_registry()
         elif self._cursor is None:
-            self._cursor = undo.follow(undo.tail)
+            self._cursor = undo.open_cursor(undo.tail)
         elif runs is not None and not self._cursor.position:
             self._cursor.position = min(runs.progress.position or self._startup_position, self._startup_position)
         if runs is not self._runs:
@@ -195,7 +195,7 @@ class Recorder:
         """Discards the unarchived changes, because the node's state is corrupt or has diverged."""
         self._invalid_registry = self._machine.registry
         if self._cursor is not None:
-            self._cursor = self._undo.follow(self._undo.tail)
+            self._cursor = self._undo.open_cursor(self._undo.tail)
 
     def stop(self) -> None:
         """Lets the undo log drop its segments."""
@@ -234,7 +234,7 @@ class Recorder:
         return self._failed_ms > 0
 
     @property
-    def knows_gaps(self) -> bool:
+    def knows_all_gaps(self) -> bool:
         """Whether every space has been compared with the archive since changes may last have been missed."""
         return self._registry is self._machine.registry and (self._unreconciled == set() or not self._registry.by_uid)
 
@@ -260,7 +260,7 @@ class Recorder:
     async def _lacks_any_version(self, versions: Mapping[int, int]) -> bool:
         versions_to_check = {uid: lvc for uid, lvc in versions.items() if self.may_lack_changes(uid)}
 
-        def is_any_missing(runs: Runs) -> bool:
+        def is_any_missing(runs: ChangesDatabase) -> bool:
             return any(
                 (newest := runs.newest(uid)) is None or newest.lvc < lvc for uid, lvc in versions_to_check.items()
             )
@@ -269,7 +269,7 @@ class Recorder:
             partial(self._archive.changes.do, is_any_missing, False)
         )
 
-    async def catch_up(self, versions: Mapping[int, int]) -> None:
+    async def ensure_archived(self, versions: Mapping[int, int]) -> None:
         """Ends the period for a read, unless the file has the changes of these spaces up to these versions."""
         if self._has_just_failed or not await self._lacks_any_version(versions):
             return
@@ -306,7 +306,7 @@ class Recorder:
                 or self._invalid_registry is not None
             ):
                 return NO_RECORDS.metadata
-            held_cursor = self._undo.follow(self._cursor.position)  # retains the records even if the period ends
+            held_cursor = self._undo.open_cursor(self._cursor.position)  # retains the records even if the period ends
             reader = ChangeMetadataReader()
             await self._read(reader, held_cursor.position, self._thread.do)
             return await self._thread.do(reader.metadata)
@@ -326,7 +326,7 @@ class Recorder:
         cursor = self._cursor
         if self._waiter_count or (cursor and self._undo.bytes_since(cursor.position) > UNARCHIVED_BYTES_MAX):
             return await self._thread.do(work)
-        return await self._thread.do_throttled(work)
+        return await self._thread.run_throttled(work)
 
     # ------------------------------------------------------------ writing a period
 
@@ -377,7 +377,7 @@ class Recorder:
             self._uids_being_written = set()
             self._failed_ms = 0
 
-    def _detect_failure(self, runs: Runs) -> bool:
+    def _detect_failure(self, runs: ChangesDatabase) -> bool:
         """Returns whether an error has rolled the period back, and if so schedules a retry from the same position."""
         has_failed = self._archive.changes.opened is not runs
         if has_failed:
@@ -385,7 +385,7 @@ class Recorder:
             self._restart_reconciliation()
         return has_failed
 
-    async def _commit_progress(self, runs: Runs, position: int, complete_until: tuple[int, int] | None = None) -> None:
+    async def _commit_progress(self, runs: ChangesDatabase, position: int, complete_until: tuple[int, int] | None = None) -> None:
         """Stores the position at which reading of the undo log resumes after a restart, and commits.
 
         `complete_until` advances the (time, log index) up to which all archived versions are known to be current.
@@ -394,7 +394,7 @@ class Recorder:
         # After a crash, the undo log reuses the positions that follow the last checkpoint.
         progress = ArchiveProgress(max(1, min(position, self._undo.durable_tail)), until_ms, until_index)
 
-        def record(opened: Runs) -> None:
+        def record(opened: ChangesDatabase) -> None:
             if opened is runs:
                 runs.record(progress)
 
@@ -410,7 +410,7 @@ class Recorder:
         reconciled_uids: list[int] = []
         has_gap = False
         first_uid = 0
-        held_cursor = self._undo.follow(self._cursor.position)
+        held_cursor = self._undo.open_cursor(self._cursor.position)
         while first_uid < UID_LIMIT and self._cursor is not None and registry is not self._invalid_registry:
             await self._thread.wait_until_readable()
             collector = RecordCollector(first_uid)
@@ -437,11 +437,11 @@ class Recorder:
             if collector.has_gap:
                 self._restart_reconciliation()
             for records in await self._run_on_thread(partial(_records_by_block, collector, batch_uids, copies)):
-                add = partial(Runs.add, records=records, copies=copies, oversized_uids=collector.oversized_uids)
+                add = partial(ChangesDatabase.add, records=records, copies=copies, oversized_uids=collector.oversized_uids)
                 await self._run_and_register_gaps(partial(add, gapless_since_ms=self.gapless_since_ms))
             if self._unreconciled:  # the records of a space may all be from before a gap
                 newest = await self._run_on_thread(
-                    partial(self._archive.changes.do, partial(Runs.newest_versions, uids=copies), {})
+                    partial(self._archive.changes.do, partial(ChangesDatabase.newest_versions, uids=copies), {})
                 )
                 reconciled_uids += [uid for uid in newest if newest[uid].lvc >= copies[uid].lvc]
         return reconciled_uids
@@ -461,7 +461,7 @@ class Recorder:
                 reader.has_gap |= full_extent.position >= self._startup_position
         return tail
 
-    async def _run_and_register_gaps(self, work: Callable[[Runs], list[Gap]]) -> None:
+    async def _run_and_register_gaps(self, work: Callable[[ChangesDatabase], list[Gap]]) -> None:
         until_ms = min(self.gapless_since_ms, log_time_ms(self._machine))
         await self._run_on_thread(
             lambda: self._archive.register_missed_changes(self._archive.changes.do(work, []), until_ms)
@@ -482,7 +482,7 @@ class Recorder:
             unreconciled = self._unreconciled
             gapless_since_ms = self.gapless_since_ms
             del self._reconcile_queue[-SPACES_PER_RECONCILIATION:]
-            spaces = {uid: self._registry.look_up(uid) for uid in batch_uids if not self.may_lack_changes(uid)}
+            spaces = {uid: self._registry.metadata_of(uid) for uid in batch_uids if not self.may_lack_changes(uid)}
             versions = {uid: space.lvc for uid, space in spaces.items() if space is not None and space.log_seq}
             await self._run_and_register_gaps(lambda runs: runs.reconcile(versions, gapless_since_ms))
             if unreconciled is not None:

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from lastgood_server.cluster.consensus.applying import REPLAYED_SUFFIX
-from lastgood_server.cluster.storage.halt_file import HALTED, UNAPPLIABLE
+from lastgood_server.cluster.storage.halt_file import HALT_FILE, FAILED_ENTRY_PATTERN
 from lastgood_server.node.log.commands import Skip
 from lastgood_server.wal.checks import FailStop
 from lastgood_server.wal.disk import Disk, install_file
@@ -33,8 +33,8 @@ class Halt(NamedTuple):
 
 def read_halt(disk: Disk, directory: str) -> Halt:
     """Parses the file `halted`. The entry is 0 if there is no such file, or if the node halted for another reason."""
-    text = _read_text(disk, f"{directory}/{HALTED}")
-    match = UNAPPLIABLE.search(text)
+    text = _read_text(disk, f"{directory}/{HALT_FILE}")
+    match = FAILED_ENTRY_PATTERN.search(text)
     if match is None:
         return Halt()
     return Halt(entry=int(match[1]), update=int(match[2] or 0), replayed=text.endswith(REPLAYED_SUFFIX))
@@ -42,7 +42,7 @@ def read_halt(disk: Disk, directory: str) -> Halt:
 
 def delete_halt_file(disk: Disk, directory: str) -> None:
     with suppress(FileNotFoundError):
-        disk.unlink(f"{directory}/{HALTED}")
+        disk.unlink(f"{directory}/{HALT_FILE}")
     disk.fsync_dir(directory)
 
 
@@ -53,7 +53,7 @@ def read_skips(disk: Disk, directory: str) -> dict[int, Skip]:
     """
     names = [name for name in disk.listdir(directory) if name.startswith(PREFIX) and not name.endswith(STAGED_SUFFIX)]
     text = "\n".join(_read_text(disk, f"{directory}/{name}") for name in sorted(names))
-    manual_skips = [Skip(int(entry)) for entry, _ in UNAPPLIABLE.findall(text)]
+    manual_skips = [Skip(int(entry)) for entry, _ in FAILED_ENTRY_PATTERN.findall(text)]
     try:
         command_skips = [msgspec.json.decode(skip_line, type=Skip) for skip_line in SKIP_LINE.findall(text)]
     except msgspec.MsgspecError as error:

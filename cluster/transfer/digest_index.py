@@ -6,12 +6,12 @@ from typing import Final
 
 import numpy as np
 
-from lastgood_server.node.pages.heap import U8, U32
+from lastgood_server.node.pages.heap import U8Array, U32Array
 
 NO_SLOT: Final = 0  # the heap never uses this slot
 
 
-def _split_halves(digests: U8) -> tuple[np.ndarray, np.ndarray]:
+def _split_halves(digests: U8Array) -> tuple[np.ndarray, np.ndarray]:
     """Splits digests into two columns of 64-bit numbers: sorting these is many times faster than sorting bytes."""
     halves = np.ascontiguousarray(digests).reshape(-1, 16).view(np.uint64)
     return halves[:, 0], halves[:, 1]
@@ -20,7 +20,7 @@ def _split_halves(digests: U8) -> tuple[np.ndarray, np.ndarray]:
 class DigestIndex:
     """Maps digests to the slots (page positions) of one heap. It is built from arrays and queried with arrays."""
 
-    def __init__(self, digests: U8, slots: U32) -> None:
+    def __init__(self, digests: U8Array, slots: U32Array) -> None:
         first_halves, second_halves = _split_halves(digests)
         order = np.argsort(first_halves, kind="stable")
         sorted_halves = first_halves[order]
@@ -31,7 +31,7 @@ class DigestIndex:
         self._second_halves = second_halves[order]
         self._slots = slots[order]
 
-    def find(self, digests: U8) -> U32:
+    def find(self, digests: U8Array) -> U32Array:
         """Returns the slot of each digest, or NO_SLOT where the index does not contain it."""
         slots = np.zeros(len(digests), np.uint32)
         if len(self._first_halves) == 0 or len(digests) == 0:
@@ -53,7 +53,7 @@ class DigestIndex:
         return slots
 
 
-def first_occurrences(digests: U8) -> np.ndarray:
+def first_occurrences(digests: U8Array) -> np.ndarray:
     """Returns the position of the first occurrence of each distinct digest, in ascending order."""
     first_halves, second_halves = _split_halves(digests)
     sorted_halves = np.sort(first_halves)

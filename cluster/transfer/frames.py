@@ -26,7 +26,7 @@ HEADER: Final = Layout(">4sBBBBIIII")  # magic, version, kind, codec, 0, request
 invariant(HEADER.size == 24, "the transfer frame header must match docs/internals/format.md", size=HEADER.size)
 _HEADER_CRC_OFFSET: Final = 20
 
-FRAME_BYTES: Final = 256 * 1024  # Every sender supports this many bytes of pages per frame.
+BASELINE_FRAME_BYTES: Final = 256 * 1024  # Every sender supports this many bytes of pages per frame.
 # This release supports more, and says so in WELCOME. A frame of nearly 1 MiB would fill the request window, so the
 # connection would be idle while the frame is verified.
 PAGES_BYTES_MAX: Final = 512 * 1024
@@ -99,7 +99,7 @@ class Welcome(msgspec.Struct, frozen=True, omit_defaults=True):
 
     node: str
     codecs: tuple[str, ...] = ("raw", "lz4")
-    pages_bytes: int = FRAME_BYTES  # the maximum size of the pages in one response
+    pages_bytes: int = BASELINE_FRAME_BYTES  # the maximum size of the pages in one response
     takes_spaces: bool = False  # whether the sender supports HAVE_SPACES
 
 
@@ -305,7 +305,7 @@ def encode_repair_requests(page_size: int, requests: np.ndarray) -> bytes:
 
 def decode_repair_requests(body: bytes | memoryview) -> tuple[int, np.ndarray]:
     """Decodes a FIND_PAGES body into its page size and rows of `REPAIR_REQUEST_ROW`. Raises InvalidTransferData."""
-    page_size, rows = _split_page_size(body, REPAIR_REQUEST_ROW.itemsize, FRAME_BYTES, "FIND_PAGES")
+    page_size, rows = _split_page_size(body, REPAIR_REQUEST_ROW.itemsize, BASELINE_FRAME_BYTES, "FIND_PAGES")
     return page_size, np.frombuffer(rows, REPAIR_REQUEST_ROW)
 
 

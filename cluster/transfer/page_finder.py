@@ -18,7 +18,7 @@ from lastgood_server.node.machine import StateMachine
 from lastgood_server.node.pages.damage import LocalCorruption
 from lastgood_server.node.pages.digest import page_digest
 from lastgood_server.node.pages.heap import Heap, HeapSet
-from lastgood_server.node.rollback.page_versions import page_at_version
+from lastgood_server.node.rollback.page_versions import page_content_candidates
 from lastgood_server.wal.checks import Corrupt
 
 log = get_log("cluster.transfer")
@@ -47,7 +47,7 @@ class PageFinder:
     def _find_by_version(self, request: np.ndarray) -> bytes | None:
         """Searches the live state, where a page may not be hashed yet, and older states for the requested version."""
         registry = self._machine.registry
-        candidates = page_at_version(registry, int(request["uid"]), int(request["page"]), int(request["version"]))
+        candidates = page_content_candidates(registry, int(request["uid"]), int(request["page"]), int(request["version"]))
         try:
             while True:
                 has_more, page = self._on_loop(lambda: _next_candidate(candidates))
@@ -81,7 +81,7 @@ def _find_in_heap(heap: Heap, digests: np.ndarray) -> dict[bytes, bytes]:
                 if not missing_by_half[half]:
                     break
                 digest = heap.digests[slot].tobytes()
-                page = heap.stored(slot) if digest in missing_by_half[half] else b""
+                page = heap.read_slots(slot) if digest in missing_by_half[half] else b""
                 if page and page_digest(page) == digest:
                     page_by_digest[digest] = page
                     missing_by_half[half].remove(digest)

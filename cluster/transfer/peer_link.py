@@ -9,7 +9,7 @@ from __future__ import annotations
 import enum
 from typing import TYPE_CHECKING, Final
 
-from lastgood_server.cluster.transfer.frames import FRAME_BYTES, PAGES_BYTES_MAX, FrameKind, PageCodec
+from lastgood_server.cluster.transfer.frames import BASELINE_FRAME_BYTES, PAGES_BYTES_MAX, FrameKind, PageCodec
 
 if TYPE_CHECKING:
     from lastgood_server.cluster.transfer.receiver import FetchRequest
@@ -73,7 +73,7 @@ class PeerLink:
         self.state = PeerState.DOWN
         self.in_flight: dict[int, FetchRequest] = {}  # by request ID, until the complete response has arrived
         self.in_flight_bytes = 0
-        self.frame_bytes_max = FRAME_BYTES  # the maximum size of the pages that the peer sends in one frame
+        self.frame_bytes_max = BASELINE_FRAME_BYTES  # the maximum size of the pages that the peer sends in one frame
         self.rtt_ms = 0.0  # 0 if unknown
         self.rate = LinkRate()
         self.verified_bytes = 0  # all verified data from this peer
@@ -91,7 +91,7 @@ class PeerLink:
     @property
     def request_bytes(self) -> int:
         """The bytes of pages per request. Fast connections use larger requests to reduce the overhead of frames."""
-        return self.frame_bytes_max if self.rate.page_bytes_per_ms >= FAST_BYTES_PER_MS else FRAME_BYTES
+        return self.frame_bytes_max if self.rate.page_bytes_per_ms >= FAST_BYTES_PER_MS else BASELINE_FRAME_BYTES
 
     def window_bytes(self, bytes_min: int) -> int:
         """Returns the limit on requested but unverified bytes, which is also the most that an interruption can cost.

@@ -30,8 +30,8 @@ from lastgood_server.cluster.transfer.wire import TransferSocket
 
 log = get_log("cluster.transfer")
 
-STALL_S: Final = 60.0  # A checkpoint is released after this long without progress.
-BUSY_STALL_S: Final = 600.0  # This limit applies instead while the receiver is sending PING frames.
+STALL_TIMEOUT_S: Final = 60.0  # A checkpoint is released after this long without progress.
+BUSY_STALL_TIMEOUT_S: Final = 600.0  # This limit applies instead while the receiver is sending PING frames.
 DISK_FULL_HOLD_S: Final = 2.0  # This limit applies despite progress if the node needs the checkpoint's disk space.
 # For a connected receiver, the limits double after each timeout, up to this factor, so that a slow one still finishes.
 TIMEOUT_FACTOR_MAX: Final = 256
@@ -185,7 +185,7 @@ class CheckpointPins:
             now = self.now()
             if self._unclaimed_checkpoint is not None:
                 checkpoint, built_at = self._unclaimed_checkpoint
-                timeout_s = DISK_FULL_HOLD_S if self._occupies_needed_space(checkpoint) else STALL_S
+                timeout_s = DISK_FULL_HOLD_S if self._occupies_needed_space(checkpoint) else STALL_TIMEOUT_S
                 if now - built_at > timeout_s:
                     checkpoint.is_shareable = False
                     self._unclaimed_checkpoint = None
@@ -207,8 +207,8 @@ class CheckpointPins:
         else:
             timeout_factor = 1
             hold_started_at = transfer.disconnected_at
-        is_receiver_busy = transfer.connections and now - transfer.pinged_at < STALL_S
-        stall_timeout_s = BUSY_STALL_S if is_receiver_busy else STALL_S
+        is_receiver_busy = transfer.connections and now - transfer.pinged_at < STALL_TIMEOUT_S
+        stall_timeout_s = BUSY_STALL_TIMEOUT_S if is_receiver_busy else STALL_TIMEOUT_S
         if now - transfer.progressed_at > timeout_factor * stall_timeout_s:
             return f"no progress for {now - transfer.progressed_at:.0f} s"
         has_hold_expired = now - hold_started_at > timeout_factor * DISK_FULL_HOLD_S

@@ -27,9 +27,9 @@ from lastgood_server.cluster.transfer.frames import InvalidTransferData
 from lastgood_server.cluster.transfer.manifest import PAGE_SHIFTS
 from lastgood_server.node.checkpoint.store import CheckpointDiskFull
 from lastgood_server.node.pages.digest import DIGEST_BYTES
-from lastgood_server.node.pages.heap import U8, U32
+from lastgood_server.node.pages.heap import U8Array, U32Array
 from lastgood_server.wal.checks import Corrupt, invariant
-from lastgood_server.wal.disk import Disk, File, is_disk_full, read_or_nothing
+from lastgood_server.wal.disk import Disk, File, is_disk_full, read_or_empty
 from lastgood_server.wal.frame import FRAME_HEADER_BYTES, pack_frame_header, read_payload, unpack_frame_header
 
 MAGIC: Final = b"LGTP"
@@ -71,8 +71,8 @@ class SlotPlan(NamedTuple):
     """
 
     page_size: int
-    slots: U32
-    digests: U8
+    slots: U32Array
+    digests: U8Array
 
 
 class LoadedRecord(NamedTuple):
@@ -264,7 +264,7 @@ class ProgressFile:
 
     def read(self, offset: int, nbytes: int) -> bytes:
         """Reads from the file. Returns no bytes if the disk cannot read them."""
-        return read_or_nothing(self._require_open(), nbytes, offset) if nbytes else b""
+        return read_or_empty(self._require_open(), nbytes, offset) if nbytes else b""
 
     def sync(self) -> None:
         """Makes all records appended so far durable."""

@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Concatenate, Final, ParamSpec
 import msgspec
 
 from lastgood_server.cluster.consensus.seams import Base
-from lastgood_server.cluster.transfer.frames import FRAME_BYTES, FrameKind, InvalidTransferData
+from lastgood_server.cluster.transfer.frames import BASELINE_FRAME_BYTES, FrameKind, InvalidTransferData
 from lastgood_server.cluster.transfer.manifest import Manifest
 from lastgood_server.cluster.transfer.peer_link import PeerLink, PeerState
 from lastgood_server.cluster.transfer.rate_limit import TokenBucket
@@ -187,7 +187,7 @@ class Receiver:
     def welcomed(self, pages_bytes: int) -> None:
         """Handles the peer's WELCOME. `pages_bytes` is the maximum size of the pages that it sends in one frame."""
         self._enter_peer_state(PeerState.IDLE)
-        self.link.frame_bytes_max = max(FRAME_BYTES, pages_bytes)
+        self.link.frame_bytes_max = max(BASELINE_FRAME_BYTES, pages_bytes)
         if self.needs_link:
             known_manifest = self.manifest or self.stored_manifest
             self._request_manifest(known_manifest.digest if known_manifest else b"")

@@ -25,7 +25,7 @@ from lastgood_server.cluster.transfer.progress_file import KEY_BYTES
 from lastgood_server.cluster.transfer.receiver import FetchRequest
 from lastgood_server.cluster.transfer.slot_pool import SlotPool
 from lastgood_server.node.pages.digest import DIGEST_BYTES
-from lastgood_server.node.pages.heap import U8, CorruptSlot, Heap
+from lastgood_server.node.pages.heap import U8Array, CorruptSlot, Heap
 
 CHUNKS_PER_REQUEST: Final = 256
 LEAVES_PER_REQUEST: Final = 64
@@ -33,7 +33,7 @@ LEAVES_PER_REQUEST: Final = 64
 WHOLE_LEAF_PAGES_MAX: Final = 8
 
 
-def digest_rows(parts: Iterable[bytes]) -> U8:
+def digest_rows(parts: Iterable[bytes]) -> U8Array:
     """Joins digests into an array with one row per digest."""
     return np.frombuffer(b"".join(parts), np.uint8).reshape(-1, DIGEST_BYTES)
 
@@ -134,7 +134,7 @@ class Round:
                 digests_by_page_size.setdefault(1 << page_shift, []).append(entries.present_digests())
         return {page_size: digest_rows(digests) for page_size, digests in digests_by_page_size.items()}
 
-    def find_pages(self, heap: Heap, digests: U8) -> list[memoryview] | None:
+    def find_pages(self, heap: Heap, digests: U8Array) -> list[memoryview] | None:
         """Returns these pages from the local heap or undo records, or None if any of them is missing."""
         pages: list[memoryview] = []
         for slot, digest in zip(self.local.slots(heap.page_size, digests).tolist(), digests, strict=True):
@@ -164,7 +164,7 @@ class Round:
             nbytes = 0
             while stop < len(self.wanted_chunks) and stop - start < CHUNKS_PER_REQUEST:
                 size = int(sizes[self.wanted_chunks[stop]])
-                if stop > start and nbytes + size > frames.FRAME_BYTES:
+                if stop > start and nbytes + size > frames.BASELINE_FRAME_BYTES:
                     break
                 stop += 1
                 nbytes += size

@@ -25,7 +25,7 @@ from lastgood_server.cluster.transfer.manifest import UNDO_CHUNK, Manifest, enco
 from lastgood_server.cluster.transfer.pins import PinnedTransfer
 from lastgood_server.cluster.transfer.source import PinnedCheckpoint, Unavailable
 from lastgood_server.cluster.transfer.wire import TransferSocket
-from lastgood_server.node.pages.heap import U32, Heap
+from lastgood_server.node.pages.heap import U32Array, Heap
 from lastgood_server.node.pages.slot_verification import verify_slots
 
 if TYPE_CHECKING:
@@ -194,8 +194,8 @@ class ServingSession:
             )
             return
         raw = encode_manifest(manifest)
-        for offset in range(0, len(raw), frames.FRAME_BYTES):
-            part = frames.encode_manifest_part(len(raw), offset, raw[offset : offset + frames.FRAME_BYTES])
+        for offset in range(0, len(raw), frames.BASELINE_FRAME_BYTES):
+            part = frames.encode_manifest_part(len(raw), offset, raw[offset : offset + frames.BASELINE_FRAME_BYTES])
             self._connection.send(frames.encode_frame(FrameKind.MANIFEST, request_id, part))
             self._require_transfer().progressed_at = self._server.pins.now()
         self._count_response(done_bytes=0)
@@ -222,8 +222,8 @@ class ServingSession:
             raise InvalidTransferData(
                 f"invalid request for {len(chunk_numbers)} of {len(rows)} chunks (the limit is {REQUEST_CHUNKS_MAX})"
             )
-        if (nbytes := int(rows["raw_bytes"][chunk_numbers].sum())) > frames.FRAME_BYTES:
-            raise InvalidTransferData(f"the requested chunks total {nbytes} bytes (the limit is {frames.FRAME_BYTES})")
+        if (nbytes := int(rows["raw_bytes"][chunk_numbers].sum())) > frames.BASELINE_FRAME_BYTES:
+            raise InvalidTransferData(f"the requested chunks total {nbytes} bytes (the limit is {frames.BASELINE_FRAME_BYTES})")
         try:
             raw = b"".join(checkpoint.chunks.read(chunk_numbers.tolist(), refs=as_refs))
         except Unavailable as error:
@@ -304,7 +304,7 @@ class ServingSession:
         self._server.registry.count(sent_bytes=sent_bytes, resent_bytes=resent_bytes)
 
 
-def _mark_sent(transfer: PinnedTransfer, heap: Heap, slots: U32) -> int:
+def _mark_sent(transfer: PinnedTransfer, heap: Heap, slots: U32Array) -> int:
     """Records that the pages in `slots` are being sent. Returns how many of them are resent.
 
     The receiver may be retrying because the bytes were wrong. Such pages are therefore verified first, and the entries
@@ -320,7 +320,7 @@ def _mark_sent(transfer: PinnedTransfer, heap: Heap, slots: U32) -> int:
     sent_digest_prefixes[slots] = digest_prefixes
     if len(resent_rows):
         for row in resent_rows[~verify_slots(heap, slots[resent_rows])].tolist():
-            if not heap.reread(int(slots[row])):
+            if not heap.reverify_slot(int(slots[row])):
                 slots[row] = NO_SLOT
     return int(np.count_nonzero(slots[resent_rows]))
 

@@ -43,7 +43,7 @@ class TransferContext(msgspec.Struct, frozen=True):
 
     cluster_id: str
     node: str  # this node's ID
-    bucket: TokenBucket  # the rate limit
+    rate_limiter: TokenBucket  # the rate limit
     now: Callable[[], float]
     settings: TransferSettings = TransferSettings()
     tls: ssl.SSLContext | None = None

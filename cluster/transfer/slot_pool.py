@@ -18,7 +18,7 @@ from lastgood_server.cluster.transfer.digest_index import NO_SLOT, DigestIndex
 from lastgood_server.cluster.transfer.frames import InvalidTransferData
 from lastgood_server.cluster.transfer.loop_calls import OnLoop
 from lastgood_server.node.pages.digest import DIGEST_BYTES, page_digests
-from lastgood_server.node.pages.heap import HASHED, U8, U32, VERIFIED, Heap, runs_of
+from lastgood_server.node.pages.heap import HASHED, U8Array, U32Array, VERIFIED, Heap, consecutive_ranges
 from lastgood_server.node.pages.slot_verification import verify_slots
 from lastgood_server.wal.checks import invariant
 from lastgood_server.wal.disk import File
@@ -42,15 +42,15 @@ class SlotPool:
         self.heap = heap
         self._hash_lock = hash_lock
         self._file: File = heap.disk.open(heap.path)  # a second handle of the heap's file
-        self.slots: U32 = np.empty(0, np.uint32)
-        self.digests: U8 = np.empty((0, 16), np.uint8)
+        self.slots: U32Array = np.empty(0, np.uint32)
+        self.digests: U8Array = np.empty((0, 16), np.uint8)
         self.verified: np.ndarray = np.empty(0, bool)
         self.durable: np.ndarray = np.empty(0, bool)
 
     def __len__(self) -> int:
         return len(self.slots)
 
-    def add(self, slots: U32, digests: U8) -> int:
+    def add(self, slots: U32Array, digests: U8Array) -> int:
         """Appends rows for pages whose `slots` the caller has allocated. Returns the first new ordinal."""
         first_ordinal = len(self.slots)
         self.slots = np.concatenate((self.slots, slots))
@@ -125,7 +125,7 @@ class SlotPool:
         slots = self.slots[ordinals]
         invariant((slots != NO_SLOT).all(), "every received page must have a slot")
         offset = 0
-        for first_slot, count in runs_of(slots):
+        for first_slot, count in consecutive_ranges(slots):
             self._file.pwrite(pages[offset : offset + count * page_size], first_slot * page_size)
             offset += count * page_size
         self._mark_verified(ordinals)
@@ -136,10 +136,10 @@ class SlotPool:
         self.heap.flags[slots] = HASHED | VERIFIED
         self.verified[ordinals] = True
 
-    def clear(self, ordinals: np.ndarray) -> U32:
+    def clear(self, ordinals: np.ndarray) -> U32Array:
         """Clears these rows and returns their slots, whose references it does not release."""
         slots = self.slots[ordinals]
-        cleared_slots: U32 = slots[slots != NO_SLOT]
+        cleared_slots: U32Array = slots[slots != NO_SLOT]
         self.slots[ordinals] = NO_SLOT
         self.verified[ordinals] = self.durable[ordinals] = False
         return cleared_slots
@@ -174,7 +174,7 @@ class SlotPool:
         and then treats the pages as clean.
         """
         page_size = self.heap.page_size
-        for first_slot, count in runs_of(self.slots[ordinals]):
+        for first_slot, count in consecutive_ranges(self.slots[ordinals]):
             self._file.pwrite(self._file.pread(count * page_size, first_slot * page_size), first_slot * page_size)
 
     def _are_written(self, ordinals: np.ndarray) -> np.ndarray:
@@ -200,7 +200,7 @@ def find_outdated_pages(
     return ordinals_by_page_size
 
 
-def release_slots(on_loop: OnLoop, heap: Heap, slots: U32) -> None:
+def release_slots(on_loop: OnLoop, heap: Heap, slots: U32Array) -> None:
     """Releases one reference to each of these slots, a batch in each tick of the loop."""
     for start in range(0, len(slots), SLOTS_PER_TICK):
         on_loop(partial(heap.release, slots[start : start + SLOTS_PER_TICK]))
@@ -211,13 +211,13 @@ def _reclaim_some_slots(heap: Heap, needed_slot_count: int) -> bool:
 
     A replaced state can leave a hundred thousand such leaves, so each call works for only about a millisecond.
     """
-    if heap.free_slots >= needed_slot_count or not heap.released:
+    if heap.free_slots >= needed_slot_count or not heap.pending_releases:
         return False
     heap.collect_some()
     return True
 
 
-def allocate_slots(on_loop: OnLoop, heap: Heap, count: int, check_disk_space: Callable[[int], None]) -> U32:
+def allocate_slots(on_loop: OnLoop, heap: Heap, count: int, check_disk_space: Callable[[int], None]) -> U32Array:
     """Allocates `count` slots, and returns them in ascending order.
 
     `check_disk_space` is first called with the bytes by which the heap must grow. If it raises, or if the heap raises
@@ -226,7 +226,7 @@ def allocate_slots(on_loop: OnLoop, heap: Heap, count: int, check_disk_space: Ca
     while on_loop(partial(_reclaim_some_slots, heap, count)):
         pass
     check_disk_space(max(0, count - heap.free_slots) * heap.page_size)
-    on_loop(partial(heap.ensure, count))
+    on_loop(partial(heap.ensure_free_slots, count))
     batches = []
     remaining = count
     try:

@@ -20,7 +20,7 @@ from lastgood_server.cluster.transfer.loop_calls import OnLoop
 from lastgood_server.node.state.image import FrozenState
 from lastgood_server.node.state.packed import Packed
 from lastgood_server.node.state.packed_batches import stored_images
-from lastgood_server.node.undo.record import HOLE, Pieces, without_holes
+from lastgood_server.node.undo.record import HOLE_POSITION, BlobPieces, stored_pieces
 from lastgood_server.node.undo.window import ENTRY, UndoWindow
 from lastgood_server.wal.undo_log import UndoLog
 
@@ -51,10 +51,10 @@ def read_ranges(undo: UndoLog, on_loop: OnLoop, ranges: list[PieceRange]) -> lis
 PieceRange = tuple[int, int, int]  # the position of a piece in the undo log, an offset in the piece, and a length
 ReadRanges = Callable[[list[PieceRange]], list[bytes]]
 # Takes the number and the pieces of each blob, and returns the blobs' bytes by number.
-ReadPieces = Callable[[list[tuple[int, Pieces]]], dict[int, bytes]]
+ReadPieces = Callable[[list[tuple[int, BlobPieces]]], dict[int, bytes]]
 
 
-def read_pieces(undo: UndoLog, on_loop: OnLoop, blobs: list[tuple[int, Pieces]]) -> dict[int, bytes]:
+def read_pieces(undo: UndoLog, on_loop: OnLoop, blobs: list[tuple[int, BlobPieces]]) -> dict[int, bytes]:
     """Reads whole blobs of this node's undo log. Raises Corrupt. It must not be called on the event loop.
 
     Large reads are spread over several ticks, because a staged transaction can leave a blob of hundreds of megabytes.
@@ -64,7 +64,7 @@ def read_pieces(undo: UndoLog, on_loop: OnLoop, blobs: list[tuple[int, Pieces]])
 
     def read_batch() -> None:
         for blob_no, position, size in batch:
-            contents_by_blob[blob_no].append(bytes(size) if position == HOLE else undo.read(position))
+            contents_by_blob[blob_no].append(bytes(size) if position == HOLE_POSITION else undo.read(position))
 
     batch_bytes = 0
     for blob_no, pieces in blobs:
@@ -144,11 +144,11 @@ def _read_batch(
         yield location.uid, location.lvc, record
 
 
-def _group_blobs(frozen: FrozenState, blobs: Iterable[int]) -> Iterator[list[tuple[int, Pieces]]]:
+def _group_blobs(frozen: FrozenState, blobs: Iterable[int]) -> Iterator[list[tuple[int, BlobPieces]]]:
     """Sorts blobs into log order, and divides them into groups for one call of `ReadPieces` each."""
-    group: list[tuple[int, Pieces]] = []
+    group: list[tuple[int, BlobPieces]] = []
     group_bytes = 0
-    for blob in sorted(blobs, key=lambda number: without_holes(frozen.blobs[number])[0]):
+    for blob in sorted(blobs, key=lambda number: stored_pieces(frozen.blobs[number])[0]):
         pieces = frozen.blobs[blob]
         group.append((blob, pieces))
         group_bytes += sum(size for _, size in pieces)

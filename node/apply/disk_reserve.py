@@ -76,7 +76,7 @@ def slots_needed(registry: Registry, operations: list[LogOperation]) -> dict[int
             # A save may recreate a deleted space that an update covers, which keeps its page size.
             uid = registry.spaces.uids.get(tx.space)
             if not uid:
-                uid, _ = registry.covered.get(tx.space, (0, 0))
+                uid, _ = registry.covered_deletions.get(tx.space, (0, 0))
             page_size = registry.spaces.page_size(uid) or new_space_page_sizes.get(tx.space, PAGE_SIZE_DEFAULT)
             slot_count = _slots_for_writes(tx.writes, page_size)
             if tx.stage_parts and tx.stage in registry.stages.stages:
@@ -118,8 +118,8 @@ def undo_bytes_needed(operations: list[LogOperation]) -> int:
 class DiskCapacity(NamedTuple):
     """A measurement of the available disk space, in bytes."""
 
-    free: int
-    needed: int  # The free disk space that a small write requires.
+    free_bytes: int
+    needed_bytes: int  # The free disk space that a small write requires.
     free_slot_bytes: int  # The size of all free heap slots.
     # Commands up to this size fit whatever they do, even if others write 1 GiB in the meantime.
     safe_command_bytes: int = 0

@@ -20,7 +20,7 @@ from lastgood_server.node.log.levels import (
     BULK_OPERATIONS,
 )
 from lastgood_server.node.log.results import Refusal
-from lastgood_server.node.rollback.revert import outside_window
+from lastgood_server.node.rollback.revert import check_in_undo_window
 from lastgood_server.node.snapshots.labels import find_update_snapshot, unknown_snapshot
 from lastgood_server.node.state.registry import (
     Registry,
@@ -101,5 +101,5 @@ def check_rollback(
     if rollback.snapshot is not None:
         target = space.find(rollback.snapshot)
         return (space, target) if target is not None else unknown_snapshot(space, rollback.snapshot)
-    refusal = outside_window(space, rollback.to_lvc or 0)
+    refusal = check_in_undo_window(space, rollback.to_lvc or 0)
     return refusal if refusal is not None else (space, None)

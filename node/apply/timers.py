@@ -12,7 +12,7 @@ from typing import Final
 
 from lastgood_server.node.state.registry import (
     DELETED_SPACE_TTL,
-    PREPARED_TTL,
+    PREPARED_ROLLBACK_TTL,
     SNAPSHOT_INTERVAL,
     SNAPSHOT_TTL,
     Registry,
@@ -39,7 +39,7 @@ def run_due_timers(registry: Registry, catalogue: Catalogue) -> Iterator[None]:
             catalogue.take_interval_snapshot(int(subject), due_ms)
         elif kind == DELETED_SPACE_TTL:
             yield from catalogue.purge_if_expired(int(subject))
-        elif kind == PREPARED_TTL:
+        elif kind == PREPARED_ROLLBACK_TTL:
             registry.bulk.expire(int(subject))
         else:  # STAGE_TTL
             next_due_ms = registry.stages.expire(str(subject), now_ms)

@@ -17,7 +17,7 @@ from lastgood_server.node.archive.database import Database
 from lastgood_server.node.archive.deltas import I64
 from lastgood_server.node.archive.records import AT_MS, AUTHOR, LVC, UID
 from lastgood_server.node.archive.run import NewestVersion, Run
-from lastgood_server.node.archive.step import ACTIVITY_ROWS_MAX, DAY_INTERVALS, INTERVAL_MS, Activity
+from lastgood_server.node.archive.step import ACTIVITY_ROWS_MAX, INTERVALS_PER_DAY, ACTIVITY_INTERVAL_MS, Activity
 
 TABLE: Final = """
 CREATE TABLE IF NOT EXISTS activity(interval INTEGER NOT NULL, author INTEGER NOT NULL, changes INTEGER NOT NULL,
@@ -28,7 +28,7 @@ CREATE TABLE IF NOT EXISTS activity(interval INTEGER NOT NULL, author INTEGER NO
 def count_runs(file: Database, runs: Iterable[Run]) -> None:
     """Counts runs that are new to the file, and deletes the counts that precede them by more than a day."""
     rows = [
-        (summary.last_ms // INTERVAL_MS, author, summary.changes, summary.first_ms, summary.last_ms)
+        (summary.last_ms // ACTIVITY_INTERVAL_MS, author, summary.changes, summary.first_ms, summary.last_ms)
         for run in runs
         for author, summary in run.authors.items()
     ]
@@ -40,13 +40,13 @@ def count_runs(file: Database, runs: Iterable[Run]) -> None:
         rows,
     )
     newest_interval = max(interval for interval, *_ in rows)
-    file.execute("DELETE FROM activity WHERE interval < ?", (newest_interval - DAY_INTERVALS,))
+    file.execute("DELETE FROM activity WHERE interval < ?", (newest_interval - INTERVALS_PER_DAY,))
 
 
 def archived_counts(file: Database, since_ms: int) -> list[Activity]:
     """Returns the counts of the intervals that begin after `since_ms`, newest first."""
     query = "SELECT author, changes, first_ms, last_ms FROM activity WHERE interval > ? ORDER BY interval DESC LIMIT ?"
-    return [*map(Activity._make, file.execute(query, (since_ms // INTERVAL_MS, ACTIVITY_ROWS_MAX)))]
+    return [*map(Activity._make, file.execute(query, (since_ms // ACTIVITY_INTERVAL_MS, ACTIVITY_ROWS_MAX)))]
 
 
 def unarchived_counts(metadata: I64, newest: Mapping[int, NewestVersion]) -> list[Activity]:

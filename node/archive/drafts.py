@@ -39,7 +39,7 @@ from lastgood_server.node.archive.records import (
 from lastgood_server.node.archive.retention_tiers import (
     IMAGES_TIER,
     MINUTE_TIER,
-    SPANS_MS,
+    TIER_INTERVAL_MS,
 )
 from lastgood_server.node.archive.run import (
     CAN_REBUILD_ALL_STATES,
@@ -51,7 +51,7 @@ from lastgood_server.node.archive.run import (
 )
 from lastgood_server.node.archive.step import AuthorSummary, add_authors
 from lastgood_server.node.archive.undoing import undo_in_prefix
-from lastgood_server.node.undo.record import MEDIUM_BYTES, SMALL_BYTES
+from lastgood_server.node.undo.record import MEDIUM_BYTES, SMALL_STATE_BYTES_MAX
 
 CHANGE_BYTES: Final = 64  # the estimated size of a change without its before-images
 RUN_BYTES: Final = 4 << 20  # a run with more images is split, because a read decompresses all of them
@@ -102,9 +102,9 @@ def make_draft(run: Run, records: Records, state: bytes | None, *, has_images: b
     sizes = [*metadata[:, SIZE_BEFORE].tolist(), int(metadata[-1, SIZE])]
     change_flags = metadata[:, FLAGS].tolist()
     # `map` tests a flag of every change without running Python code for each.
-    is_medium = max(sizes) > SMALL_BYTES and all(map(RESTORES_MEDIUM_PREFIX.__and__, change_flags))
+    is_medium = max(sizes) > SMALL_STATE_BYTES_MAX and all(map(RESTORES_MEDIUM_PREFIX.__and__, change_flags))
     if not (is_medium and prefix_bytes == MEDIUM_BYTES):
-        prefix_bytes = SMALL_BYTES
+        prefix_bytes = SMALL_STATE_BYTES_MAX
         metadata[:, FLAGS] &= ~RESTORES_MEDIUM_PREFIX
     all_states_fit = max(sizes) <= prefix_bytes
     state = state[:prefix_bytes] if state is not None and min(sizes) <= prefix_bytes else None
@@ -206,7 +206,7 @@ def split(draft: RunDraft) -> list[RunDraft]:
 
 def _interval_of(at_ms: Any, tier: int) -> Any:
     """Returns the last minute, hour or day that began strictly before `at_ms`, which may be an array."""
-    return (at_ms - 1) // SPANS_MS[tier]
+    return (at_ms - 1) // TIER_INTERVAL_MS[tier]
 
 
 def coarsen(run: Run, block: Block, position: int) -> list[Run]:

@@ -18,13 +18,13 @@ from lastgood_server.node.archive.drafts import RunDraft, slice_draft
 from lastgood_server.node.archive.inspection import fetch_rows, scan_keys
 from lastgood_server.node.archive.records import AT_MS
 from lastgood_server.node.archive.run import Run
-from lastgood_server.node.archive.runs import Runs
-from lastgood_server.node.archive.sampling import Samples
+from lastgood_server.node.archive.runs import ChangesDatabase
+from lastgood_server.node.archive.sampling import SamplesDatabase
 from lastgood_server.node.archive.store import ANCHOR_TIER, ChainHead
 from lastgood_server.node.archive.worker import Archive
 
 
-def heads_losing_anchor(samples: Samples, before_ms: int, exact_bytes_max: int) -> list[tuple[int, ChainHead]]:
+def heads_losing_anchor(samples: SamplesDatabase, before_ms: int, exact_bytes_max: int) -> list[tuple[int, ChainHead]]:
     """Returns the uid and head of each ended chain whose anchor is about to be erased.
 
     The newer states of such a chain stay readable only if it gets another anchor first.
@@ -51,7 +51,7 @@ def erase(archive: Archive, before_ms: int, exact_bytes_max: int) -> Iterator[No
         file.do(Database.truncate_wal, None)
 
 
-def _erase_runs(runs: Runs, block_id: int, before_ms: int) -> None:
+def _erase_runs(runs: ChangesDatabase, block_id: int, before_ms: int) -> None:
     """Rewrites a block without the changes that were made before `before_ms`."""
     if not runs.execute("SELECT 1 FROM block WHERE id = ?", (block_id,)).fetchone():
         return
@@ -72,9 +72,9 @@ def _erase_runs(runs: Runs, block_id: int, before_ms: int) -> None:
     runs.commit()
 
 
-def _erase_samples(uid: int, before_ms: int, exact_bytes_max: int, samples: Samples) -> None:
+def _erase_samples(uid: int, before_ms: int, exact_bytes_max: int, samples: SamplesDatabase) -> None:
     head = samples.find_chain_head(uid, "lvc = (SELECT lvc FROM space WHERE uid = head.uid)")
-    if head is not None and head.size <= exact_bytes_max and head.made_ms < before_ms:
+    if head is not None and head.size <= exact_bytes_max and head.created_ms < before_ms:
         samples.purge([uid])  # the changes file has all states after that head
     else:
         samples.erase(uid, before_ms)

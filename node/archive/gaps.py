@@ -14,9 +14,9 @@ from lastgood_server.node.archive.database import Database
 from lastgood_server.node.archive.retention_tiers import MINUTE_MS
 from lastgood_server.node.archive.run import is_same_state
 
-GAP_MS: Final = 2_000  # if two consecutive samples are further apart, some second has no sample
+SAMPLE_INTERVAL_MS_MAX: Final = 2_000  # if two consecutive samples are further apart, some second has no sample
 # For each resolution (every change, second and minute), the longest gap that does not count as an interruption.
-GAP_TOLERANCES_MS: Final = (-1, GAP_MS, MINUTE_MS + GAP_MS)
+GAP_TOLERANCES_MS: Final = (-1, SAMPLE_INTERVAL_MS_MAX, MINUTE_MS + SAMPLE_INTERVAL_MS_MAX)
 # Release 0.6.0 ignores these tables. The table `listed` holds a copy of the checksum in the table `recorded`, so a
 # mismatch shows that 0.6.0 has written to the file.
 TABLES: Final = (
@@ -52,7 +52,7 @@ class GapSummary(NamedTuple):
     until_ms: Sequence[int] = (0,) * len(GAP_TOLERANCES_MS)
 
 
-class Gaps:
+class GapList:
     """Maintains the table `gap` in the changes file. Runs on the archive's thread; others may read the attributes.
 
     `progress_crc` is the checksum of the file's `ArchiveProgress`, or None if the file has none yet.

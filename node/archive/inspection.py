@@ -16,8 +16,8 @@ from lastgood_server.node.archive.database import Database
 from lastgood_server.node.archive.file import ArchiveFile, D
 from lastgood_server.node.archive.gaps import Gap, GapKind
 from lastgood_server.node.archive.run import unpack_run_numbers
-from lastgood_server.node.archive.runs import Runs
-from lastgood_server.node.archive.sampling import Samples
+from lastgood_server.node.archive.runs import ChangesDatabase
+from lastgood_server.node.archive.sampling import SamplesDatabase
 from lastgood_server.node.archive.worker import Archive, Loss
 
 KEYS_PER_QUERY: Final = 256
@@ -42,7 +42,7 @@ def register_legacy_gaps(archive: Archive) -> Iterator[None]:
     initial_database = archive.changes.opened
     for uid in scan_keys(archive.changes, "space", "uid"):
         gaps: list[Gap] = archive.changes.do(partial(_fetchable_gaps, uid=uid), [])
-        archive.changes.do(partial(Runs.remove_gap_limits, ends_ms={gap.until_ms for gap in gaps}), None)
+        archive.changes.do(partial(ChangesDatabase.remove_gap_limits, ends_ms={gap.until_ms for gap in gaps}), None)
         archive.register_gaps(gaps)
         yield None
     if archive.changes.opened is initial_database:  # otherwise an error has rolled some of them back
@@ -50,12 +50,12 @@ def register_legacy_gaps(archive: Archive) -> Iterator[None]:
         archive.changes.do(Database.commit, None)
 
 
-def _fetchable_gaps(runs: Runs, uid: int) -> list[Gap]:
+def _fetchable_gaps(runs: ChangesDatabase, uid: int) -> list[Gap]:
     """Returns the ranges of a space's versions that no run covers, except those that are already known to be lost."""
     if (newest := runs.newest(uid)) is None:
         return []
     missing_ranges = (
-        missing_range._replace(until_ms=missing_range.until_ms or newest.made_ms)
+        missing_range._replace(until_ms=missing_range.until_ms or newest.created_ms)
         for missing_range in runs.missing_ranges(uid, 0, newest.lvc)
     )
     return [missing_range for missing_range in missing_ranges if not runs.gaps.overlaps(GapKind.LOST, missing_range)]
@@ -96,12 +96,12 @@ def _verify_each(
         yield None
 
 
-def _check_block(archive: Archive, block_id: int, runs: Runs) -> None:
+def _check_block(archive: Archive, block_id: int, runs: ChangesDatabase) -> None:
     if runs.execute("SELECT 1 FROM block WHERE id = ?", (block_id,)).fetchone():
         runs.verified_block(block_id, bypass_cache=True)
 
 
-def _check_rows(archive: Archive, uid: int, runs: Runs) -> None:
+def _check_rows(archive: Archive, uid: int, runs: ChangesDatabase) -> None:
     """Deletes the rows of a space's runs that have a wrong checksum, and registers the resulting gaps."""
     rows = runs.execute("SELECT * FROM run WHERE uid = ?", (uid,))
     corrupt_keys = [row[:2] for row in rows if not unpack_run_numbers(row)]  # (uid, lvc)
@@ -113,6 +113,6 @@ def _check_rows(archive: Archive, uid: int, runs: Runs) -> None:
         archive.lose(Loss("damaged", uid))
 
 
-def _check_deltas(table: str, row_id: int, samples: Samples) -> None:
+def _check_deltas(table: str, row_id: int, samples: SamplesDatabase) -> None:
     for row in samples.execute(f"SELECT CAST(body AS BLOB) FROM {table} WHERE rowid = ?", (row_id,)).fetchall():
         samples.decode_row(*row)

@@ -48,7 +48,7 @@ def _first(deltas: list[Delta]) -> Delta | None:
 
 def _interval_of(delta: Delta | ChainHead) -> VersionInterval:
     """Returns the version that a delta leads to, or that a head describes, with the time for which it was current."""
-    return VersionInterval(delta.lvc, delta.made_ms, delta.until_ms)
+    return VersionInterval(delta.lvc, delta.created_ms, delta.until_ms)
 
 
 def samples_around_time(
@@ -71,8 +71,8 @@ def samples_around_time(
     for condition in ("made_ms <= ? ORDER BY lvc DESC", "made_ms > ? ORDER BY lvc"):
         if (head := store.find_chain_head(uid, f"lvc < ? AND {condition}", newest.lvc, at_ms)) is not None:
             intervals.append(_interval_of(head))
-    before = max((interval for interval in intervals if interval.made_ms <= at_ms), default=None)
-    later = (interval for interval in intervals if interval.made_ms > at_ms and (before is None or interval > before))
+    before = max((interval for interval in intervals if interval.created_ms <= at_ms), default=None)
+    later = (interval for interval in intervals if interval.created_ms > at_ms and (before is None or interval > before))
     return before, min(later, default=None)
 
 
@@ -125,7 +125,7 @@ def samples_around_version(
     )
     intervals += [_interval_of(head) for head in heads if head is not None]
     if (newest := store.newest(uid)) is not None:
-        intervals.append(newest._replace(until_ms=newest.made_ms))
+        intervals.append(newest._replace(until_ms=newest.created_ms))
     intervals = [interval for interval in intervals if any(interval.lvc in span for span in spans)]
     before = max((interval for interval in intervals if interval.lvc < lvc), default=None)
     return before, min((interval for interval in intervals if interval.lvc > lvc), default=None)

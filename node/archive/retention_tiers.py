@@ -18,7 +18,7 @@ IMAGES_TIER: Final = -1  # the individual changes of large states, with all thei
 TIERS: Final = range(4)  # 0: each change or second, 1: minutes, 2: hours, 3: days
 MINUTE_TIER: Final = TIERS[1]
 DAY_TIER: Final = TIERS[-1]
-SPANS_MS: Final = (0, MINUTE_MS, 60 * MINUTE_MS, DAY_MS)  # the time between two states in each tier
+TIER_INTERVAL_MS: Final = (0, MINUTE_MS, 60 * MINUTE_MS, DAY_MS)  # the time between two states in each tier
 TIER_RETENTION_MS: Final = (DAY_MS, 7 * DAY_MS, 30 * DAY_MS, 365 * DAY_MS)  # the retention of each tier
 # Changes and seconds that are older than TIER_RETENTION_MS[0] are *extra detail*, which occupies only spare space. By
 # default, it is retained up to this age.

@@ -84,7 +84,7 @@ class Run(msgspec.Struct, gc=False):
 
     def set_predecessor(self, previous: NewestVersion) -> None:
         """Sets `since_ms` and `author_streak` from the version before the run."""
-        self.since_ms = previous.made_ms
+        self.since_ms = previous.created_ms
         continues_streak = previous.lvc == self.lvc and previous.author == next(iter(self.authors))
         self.author_streak = previous.author_streak if continues_streak else 0
 
@@ -172,12 +172,12 @@ def is_same_state(lvc: int, later_lvc: int) -> bool:
 
 
 class NewestVersion(NamedTuple):
-    """The newest archived version of a space, which was current from `made_ms` at the latest.
+    """The newest archived version of a space, which was current from `created_ms` at the latest.
 
     At least the last `author_streak` changes were made by `author`.
     """
 
     lvc: int
-    made_ms: int
+    created_ms: int
     author: int = 0
     author_streak: int = 0

@@ -1,6 +1,6 @@
 """Copies runs from one node's archive into the gaps of another's. Runs on the archive's thread of each node.
 
-The sender calls `parcel_for`, and the receiver calls `store`. Uids, versions, times and author numbers are replicated,
+The sender calls `batch_for_gaps`, and the receiver calls `store`. Uids, versions, times and author numbers are replicated,
 and no run depends on another. The archives of two nodes differ only in where their runs end, so the receiver slices
 each run to fit the ranges of versions that none of its own runs covers.
 
@@ -22,7 +22,7 @@ from lastgood_server.node.archive.drafts import RunDraft, encode_drafts, slice_d
 from lastgood_server.node.archive.gaps import Gap, GapKind
 from lastgood_server.node.archive.retention_tiers import RESOLUTIONS, TIER_RETENTION_MS
 from lastgood_server.node.archive.run import CAN_REBUILD_ALL_STATES, HAS_STATE, Run
-from lastgood_server.node.archive.runs import Runs
+from lastgood_server.node.archive.runs import ChangesDatabase
 
 PARCEL_BYTES: Final = 1 << 20  # the size limit of one response, which its last block may exceed
 # Special values of `unthinned_at_ms`, which select runs regardless of their age. Release 0.7.0 takes both as times at
@@ -34,7 +34,7 @@ WITH_AUTHORS: Final = 2  # runs that have at least the time and author of every 
 RunRow: TypeAlias = tuple[int, int, int, int, int, int, int, int, bytes, int]
 
 
-class Parcel(NamedTuple):
+class RunBatch(NamedTuple):
     """The history in one response: blocks and the rows of their runs, with their stored checksums.
 
     `version_times` holds (uid, version, time) for the gaps of which the sender has no run, but knows when they ended.
@@ -65,7 +65,7 @@ def _has_requested_detail(run: Run, unthinned_at_ms: int) -> bool:
     )
 
 
-def _runs_by_block(runs: Runs, gap: Gap, since_ms: int, unthinned_at_ms: int) -> Iterator[list[Run]]:
+def _runs_by_block(runs: ChangesDatabase, gap: Gap, since_ms: int, unthinned_at_ms: int) -> Iterator[list[Run]]:
     """Yields the runs that overlap a gap, newest first, grouped by block."""
 
     def is_wanted(run: Run) -> bool:
@@ -77,7 +77,7 @@ def _runs_by_block(runs: Runs, gap: Gap, since_ms: int, unthinned_at_ms: int) ->
         yield [*group]
 
 
-def parcel_for(runs: Runs, gaps: Sequence[Gap], since_ms: int, unthinned_at_ms: int) -> Parcel:
+def batch_for_gaps(runs: ChangesDatabase, gaps: Sequence[Gap], since_ms: int, unthinned_at_ms: int) -> RunBatch:
     """Returns the newest runs that overlap these gaps and end at `since_ms` or later. Raises DamagedBlock.
 
     If `unthinned_at_ms` is set, it omits runs that are coarser than their age at that time requires.
@@ -94,7 +94,7 @@ def parcel_for(runs: Runs, gaps: Sequence[Gap], since_ms: int, unthinned_at_ms: 
         runs_by_block.setdefault(block_id, {}).update(((run.uid, run.lvc), run) for run in group)
         nbytes += sum(run.nbytes for run in group)
 
-    batch = Parcel([], [])
+    batch = RunBatch([], [])
     for block_id, runs_by_key in runs_by_block.items():
         block = runs.verified_block(block_id)
         selected_runs = [run for _, run in sorted(runs_by_key.items())]
@@ -109,7 +109,7 @@ def parcel_for(runs: Runs, gaps: Sequence[Gap], since_ms: int, unthinned_at_ms: 
     return batch
 
 
-def _current_since_ms(runs: Runs, uid: int, lvc: int) -> int:
+def _current_since_ms(runs: ChangesDatabase, uid: int, lvc: int) -> int:
     """Returns the earliest time at which a version is known to have been current, or 0 if none is known."""
     if (run := runs.run(uid, "lvc = ?", lvc)) is not None:
         return run.since_ms
@@ -117,10 +117,10 @@ def _current_since_ms(runs: Runs, uid: int, lvc: int) -> int:
         created_ms, _ = time_and_author
         return created_ms
     newest = runs.newest(uid)
-    return newest.made_ms if newest is not None and newest.lvc == lvc else 0
+    return newest.created_ms if newest is not None and newest.lvc == lvc else 0
 
 
-def store(runs: Runs, kind: GapKind, gaps: Sequence[Gap], batch: Parcel, verified_uids: set[int]) -> int:
+def store(runs: ChangesDatabase, kind: GapKind, gaps: Sequence[Gap], batch: RunBatch, verified_uids: set[int]) -> int:
     """Stores the received runs that the file lacks, shrinks the gaps, and commits. Returns their number.
 
     `verified_uids` holds the uids whose state has already been compared with this sender's, and is updated. Raises
@@ -143,7 +143,7 @@ def store(runs: Runs, kind: GapKind, gaps: Sequence[Gap], batch: Parcel, verifie
     return stored_count
 
 
-def shrink_gaps(runs: Runs, kind: GapKind, gaps: Sequence[Gap], new_kind: GapKind | None = None) -> list[Gap]:
+def shrink_gaps(runs: ChangesDatabase, kind: GapKind, gaps: Sequence[Gap], new_kind: GapKind | None = None) -> list[Gap]:
     """Replaces listed gaps with their parts that are still missing, optionally of a new kind, and returns these."""
     remaining = []
     for gap in gaps:
@@ -160,7 +160,7 @@ def shrink_gaps(runs: Runs, kind: GapKind, gaps: Sequence[Gap], new_kind: GapKin
     return remaining
 
 
-def _decode_and_verify(runs: Runs, parts: EncodedBlock, rows: Sequence[RunRow]) -> tuple[Block, list[Run]]:
+def _decode_and_verify(runs: ChangesDatabase, parts: EncodedBlock, rows: Sequence[RunRow]) -> tuple[Block, list[Run]]:
     try:
         block = Block(parts, runs.decompressor)
         block.check()
@@ -173,7 +173,7 @@ def _decode_and_verify(runs: Runs, parts: EncodedBlock, rows: Sequence[RunRow]) 
 
 
 def _store_block(
-    runs: Runs, block: Block, received_runs: list[Run], lvc_limits: dict[int, int], compared_uids: set[int]
+    runs: ChangesDatabase, block: Block, received_runs: list[Run], lvc_limits: dict[int, int], compared_uids: set[int]
 ) -> int:
     """Stores the parts of a received block that the file lacks, and returns their number.
 
@@ -224,7 +224,7 @@ def _store_block(
     return len(runs_and_ranges)
 
 
-def _require_same_state(runs: Runs, block: Block, run: Run, lvc: int) -> None:
+def _require_same_state(runs: ChangesDatabase, block: Block, run: Run, lvc: int) -> None:
     """Rejects a run whose state differs from this node's at the version where the two histories meet."""
     try:
         local_state = run_lookup.stored_state(runs, run.uid, lvc)
@@ -238,7 +238,7 @@ def _require_same_state(runs: Runs, block: Block, run: Run, lvc: int) -> None:
         raise HistoryRejected(str(error), run.uid) from error
 
 
-def _slice_to_range(runs: Runs, block: Block, run: Run, missing_range: Gap, marker: Run | None) -> RunDraft:
+def _slice_to_range(runs: ChangesDatabase, block: Block, run: Run, missing_range: Gap, marker: Run | None) -> RunDraft:
     """Returns the part of a received run that fills a missing range. Raises HistoryRejected.
 
     `marker` is this node's run without changes that holds the last state before that range, if there is one.
@@ -270,11 +270,11 @@ def _slice_to_range(runs: Runs, block: Block, run: Run, missing_range: Gap, mark
     return draft
 
 
-def _correct_creation_time(runs: Runs, uid: int, lvc: int, created_ms: int) -> None:
+def _correct_creation_time(runs: ChangesDatabase, uid: int, lvc: int, created_ms: int) -> None:
     """Records that version `lvc`, which follows a gap, was created at `created_ms`, if that is earlier than assumed."""
     if (next_run := runs.run(uid, "lvc = ?", lvc)) is not None:
         if created_ms < next_run.since_ms:
             next_run.since_ms = created_ms
             runs.put([next_run])
-    elif (newest := runs.newest(uid)) is not None and newest.lvc == lvc and created_ms < newest.made_ms:
-        runs.set_newest({uid: newest._replace(made_ms=created_ms)})
+    elif (newest := runs.newest(uid)) is not None and newest.lvc == lvc and created_ms < newest.created_ms:
+        runs.set_newest({uid: newest._replace(created_ms=created_ms)})

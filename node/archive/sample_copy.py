@@ -19,10 +19,10 @@ import zstandard
 
 from lastgood_server.node.archive import lookup
 from lastgood_server.node.archive.deltas import Delta, StateRef
-from lastgood_server.node.archive.gaps import GAP_MS, Gap
+from lastgood_server.node.archive.gaps import SAMPLE_INTERVAL_MS_MAX, Gap
 from lastgood_server.node.archive.retention_tiers import DAY_TIER, MINUTE_MS
 from lastgood_server.node.archive.run_copy import PARCEL_BYTES, HistoryRejected
-from lastgood_server.node.archive.sampling import Samples
+from lastgood_server.node.archive.sampling import SamplesDatabase
 from lastgood_server.node.archive.store import LARGE_TIER, DeltaRow, DeltaTooLarge, VersionInterval
 from lastgood_server.node.pages.heap import CorruptSlot
 
@@ -34,11 +34,11 @@ class SampleOffer(NamedTuple):
 
     newest_sample: VersionInterval  # its newest sample before that version
     tier: int  # the tier of the deltas
-    has_rows: bool  # whether it has deltas that lead back from that version, even if they were not requested
+    can_supply_rows: bool  # whether it has deltas that lead back from that version, even if they were not requested
     rows: list[tuple[bytes, bytes]]  # these deltas, newest first, as the columns `body` and `checksums`
 
 
-def offer_for(samples: Samples, gap: Gap, since_ms: int, *, with_rows: bool) -> SampleOffer | None:
+def offer_for(samples: SamplesDatabase, gap: Gap, since_ms: int, *, with_rows: bool) -> SampleOffer | None:
     """Describes the newest samples within a gap, ignoring any that were replaced before `since_ms`.
 
     The offer includes their deltas only if `with_rows` is set. Returns None if there are no such samples.
@@ -74,7 +74,7 @@ def offer_for(samples: Samples, gap: Gap, since_ms: int, *, with_rows: bool) -> 
     )
 
 
-def hole_in(samples: Samples, gap: Gap) -> Gap | None:
+def newest_unsampled_range(samples: SamplesDatabase, gap: Gap) -> Gap | None:
     """Returns the newest unsampled range of a gap, or None. Its `low` is -1 if this node has no older sample.
 
     `samples` must contain a sample of the version `gap.high` or later.
@@ -92,10 +92,10 @@ def hole_in(samples: Samples, gap: Gap) -> Gap | None:
     is_covered = chain_start_lvc <= gap.low and (before is None or before.lvc > gap.low)
     if after is None or is_covered:
         return None
-    return Gap(uid, -1 if before is None else before.lvc, after.lvc, before.until_ms if before else 0, after.made_ms)
+    return Gap(uid, -1 if before is None else before.lvc, after.lvc, before.until_ms if before else 0, after.created_ms)
 
 
-def is_bridged(samples: Samples, unsampled: Gap) -> bool:
+def has_delta_across(samples: SamplesDatabase, unsampled: Gap) -> bool:
     """Returns whether a delta leads across an unsampled range.
 
     The sampler writes such a delta if the undo log still has the state before the range.
@@ -103,7 +103,7 @@ def is_bridged(samples: Samples, unsampled: Gap) -> bool:
     return lookup.delta_from(samples, unsampled.uid, unsampled.high) is not None
 
 
-def split_chain_at_hole(samples: Samples, unsampled: Gap, newer: StateRef) -> bool:
+def split_chain_at(samples: SamplesDatabase, unsampled: Gap, newer: StateRef) -> bool:
     """Splits a chain at the delta that leads across an unsampled range.
 
     The older part keeps the anchor, and `newer`, the state after the range, becomes the anchor of the newer part.
@@ -122,7 +122,7 @@ def split_chain_at_hole(samples: Samples, unsampled: Gap, newer: StateRef) -> bo
         spanning_delta.epoch,
         spanning_delta.size,
         spanning_delta.checksum,
-        spanning_delta.made_ms,
+        spanning_delta.created_ms,
         spanning_delta.until_ms,
         head.anchor,
     )
@@ -132,7 +132,7 @@ def split_chain_at_hole(samples: Samples, unsampled: Gap, newer: StateRef) -> bo
     return True
 
 
-def add_bridge(samples: Samples, newer: StateRef, older: StateRef, offer: SampleOffer) -> bool:
+def add_bridge(samples: SamplesDatabase, newer: StateRef, older: StateRef, offer: SampleOffer) -> bool:
     """Extends the chain that begins with `newer` by the peer's state `older`. Returns whether it did.
 
     This fails if the delta exceeds the disk budget or a page is corrupt.
@@ -146,7 +146,7 @@ def add_bridge(samples: Samples, newer: StateRef, older: StateRef, offer: Sample
     return True
 
 
-def add_rows(samples: Samples, unsampled: Gap, offer: SampleOffer) -> bool:
+def add_rows(samples: SamplesDatabase, unsampled: Gap, offer: SampleOffer) -> bool:
     """Extends the chain that begins at the end of an unsampled range by the peer's deltas. Raises HistoryRejected.
 
     Always returns True, so that the caller can handle the result like that of `add_bridge`.
@@ -160,7 +160,7 @@ def add_rows(samples: Samples, unsampled: Gap, offer: SampleOffer) -> bool:
     return True
 
 
-def _insert_rows(samples: Samples, uid: int, tier: int, rows: Sequence[Sequence[Delta]]) -> None:
+def _insert_rows(samples: SamplesDatabase, uid: int, tier: int, rows: Sequence[Sequence[Delta]]) -> None:
     """Inserts rows of deltas, given newest first, shortens the recorded gap that they adjoin, and commits."""
     oldest = rows[-1][-1]
     newest = rows[0][0]
@@ -169,17 +169,17 @@ def _insert_rows(samples: Samples, uid: int, tier: int, rows: Sequence[Sequence[
     samples.merge_into_coarser_tiers(uid, since_ms=oldest.until_ms)
     samples.execute(
         "UPDATE gap SET end_ms = ? WHERE uid = ? AND level >= ? AND end_ms BETWEEN ? AND ?",
-        (oldest.made_ms, uid, min(tier, DAY_TIER), oldest.made_ms, newest.newer_ms + GAP_MS),
+        (oldest.created_ms, uid, min(tier, DAY_TIER), oldest.created_ms, newest.newer_ms + SAMPLE_INTERVAL_MS_MAX),
     )
     samples.commit()
 
 
-def close(samples: Samples, unsampled: Gap, *, is_filled: bool) -> None:
+def finish_unsampled_range(samples: SamplesDatabase, unsampled: Gap, *, is_filled: bool) -> None:
     """Finishes an unsampled range for which the peers have no more samples.
 
     With `is_filled`, a peer has confirmed that nothing is missing there, so the range no longer counts as a gap.
     """
     samples.merge_into_coarser_tiers(unsampled.uid)
     if is_filled:
-        samples.execute("DELETE FROM gap WHERE uid = ? AND end_ms <= ?", (unsampled.uid, unsampled.until_ms + GAP_MS))
+        samples.execute("DELETE FROM gap WHERE uid = ? AND end_ms <= ?", (unsampled.uid, unsampled.until_ms + SAMPLE_INTERVAL_MS_MAX))
     samples.commit()

@@ -44,8 +44,8 @@ from lastgood_server.node.archive.retention_tiers import (
     TierUsage,
 )
 from lastgood_server.node.archive.run import HAS_STATE
-from lastgood_server.node.archive.runs import Runs
-from lastgood_server.node.archive.sampling import DiskBudget, Samples
+from lastgood_server.node.archive.runs import ChangesDatabase
+from lastgood_server.node.archive.sampling import DiskBudget, SamplesDatabase
 from lastgood_server.node.archive.step import AuthorSummary, OlderState, ReverseDelta, add_authors
 from lastgood_server.node.archive.store import VersionInterval
 from lastgood_server.node.pages.digest import Buffer
@@ -75,7 +75,7 @@ class Loss(NamedTuple):
 class Coverage(NamedTuple):
     """Describes which history a node lacks within a range of a space's versions."""
 
-    holes: list[tuple[int, int]]  # the missing ranges, newest first, as (version before the range, its last version)
+    missing_ranges: list[tuple[int, int]]  # the missing ranges, newest first, as (version before the range, its last version)
     is_final: bool  # the node does not expect to fetch any of them
     oldest_lvc: int = FOREVER_MS  # where its history of the space begins; the default means that it has none
     is_lost: bool = False  # some history is missing although it has not expired
@@ -89,13 +89,13 @@ class Archive:
         self.losses = 0  # how often history was lost before it expired
         self.last_loss: Loss | None = None
         self.last_damage = ""
-        self.changes = ArchiveFile(disk, directory, CHANGES_FILE, connect, Runs, self._on_damage)
-        self.samples = ArchiveFile(disk, directory, SAMPLES_FILE, connect, Samples, self._on_damage)
+        self.changes = ArchiveFile(disk, directory, CHANGES_FILE, connect, ChangesDatabase, self._on_damage)
+        self.samples = ArchiveFile(disk, directory, SAMPLES_FILE, connect, SamplesDatabase, self._on_damage)
         self.files = self.changes, self.samples
         self._thinnable_files = _GuardedFile(self.changes), _GuardedFile(self.samples)
         self._eviction = EvictionPlanner()
         self.disk_budget = DiskBudget(0, 0)
-        self.changes_ms = TIER_RETENTION_MS[0]  # the age at which extra detail expires
+        self.detail_retention_ms = TIER_RETENTION_MS[0]  # the age at which extra detail expires
         self._extra_detail_bytes = 0
         self._extra_measured_ms = 0
         self._changes_bytes = 0  # the bytes in use in the changes file, as last measured
@@ -112,7 +112,7 @@ class Archive:
         self.last_damage = str(error)
         self.lose(Loss("damaged"))
         if isinstance(error, DamagedBlock) and error.block_id:
-            self.changes.do(partial(Runs.discard_corrupt_block, block_id=error.block_id), None)
+            self.changes.do(partial(ChangesDatabase.discard_corrupt_block, block_id=error.block_id), None)
 
     @property
     def failures(self) -> int:
@@ -160,7 +160,7 @@ class Archive:
         if self.samples.opened is not None:
             self.samples.opened.budget = budget
             self.samples.opened.changes_file_bytes = used_bytes
-            self.samples.opened.detail_retention_ms = self.changes_ms
+            self.samples.opened.detail_retention_ms = self.detail_retention_ms
             self.samples.opened.measure_extra_detail_bytes = partial(self._measure_extra_detail_bytes, now_ms)
 
     def _measure_extra_detail_bytes(self, now_ms: int) -> int:
@@ -168,22 +168,22 @@ class Archive:
         if self.samples.opened is not None and abs(now_ms - self._extra_measured_ms) >= EXTRA_MEASUREMENT_INTERVAL_MS:
             before_ms = now_ms - TIER_RETENTION_MS[0]
             self._extra_detail_bytes = self.samples.opened.detail_bytes(before_ms)
-            self._extra_detail_bytes += self.changes.do(partial(Runs.detail_bytes, before_ms=before_ms), 0)
+            self._extra_detail_bytes += self.changes.do(partial(ChangesDatabase.detail_bytes, before_ms=before_ms), 0)
             self._extra_measured_ms = now_ms
         return self._extra_detail_bytes
 
     def close(self) -> None:
         """Writes the pending deltas, and closes the files."""
-        self.samples.do(Samples.flush_all, None)
+        self.samples.do(SamplesDatabase.flush_all, None)
         for file in self.files:
             file.close()
 
     # ------------------------------------------------------------ gaps
 
     def record_samples(self, pairs: list[SamplePair], exact_bytes_max: int) -> None:
-        """Records samples (see `Samples.record`), and handles any gaps before them."""
+        """Records samples (see `SamplesDatabase.record`), and handles any gaps before them."""
 
-        def with_previous_end(samples: Samples, first_of_chain: SamplePair) -> SamplePair:
+        def with_previous_end(samples: SamplesDatabase, first_of_chain: SamplePair) -> SamplePair:
             """Fills in the time until which the last sample of the previous chain was current."""
             uid = first_of_chain.newer.uid
             newest = samples.newest(first_of_chain.newer.uid)
@@ -193,7 +193,7 @@ class Archive:
                 until_ms=self.changes.do(partial(run_lookup.current_until_ms, uid=uid, lvc=newest.lvc), 0)
             )
 
-        def record(samples: Samples) -> list[Gap]:
+        def record(samples: SamplesDatabase) -> list[Gap]:
             samples.exact_bytes_max = exact_bytes_max
             samples.record([pair if pair.older is not None else with_previous_end(samples, pair) for pair in pairs])
             gaps = samples.gaps
@@ -219,7 +219,7 @@ class Archive:
     def register_gaps(self, gaps: list[Gap]) -> None:
         """Registers gaps, so that both their changes and their samples are fetched."""
 
-        def without_sampled_time(samples: Samples) -> list[Gap]:
+        def without_sampled_time(samples: SamplesDatabase) -> list[Gap]:
             """Sets the duration of a gap to zero if the samples of a release before 0.6.0 cover it.
 
             Those releases recorded only samples, so each of their spaces begins with a gap in the changes file.
@@ -257,7 +257,7 @@ class Archive:
     def _limit_retention(self, uid: int, resolutions: list[int], since_ms: int, reason: RetentionReason) -> None:
         for resolution in resolutions:
             self.changes.do(
-                partial(Runs.limit_retention, uid=uid, resolution=resolution, since_ms=since_ms, reason=reason), None
+                partial(ChangesDatabase.limit_retention, uid=uid, resolution=resolution, since_ms=since_ms, reason=reason), None
             )
 
     def coverage(self, uid: int, low: int, high: int) -> Coverage:
@@ -265,14 +265,14 @@ class Archive:
         span = Gap(uid, low, high)
         nothing_covered = Coverage([(low, high)], is_final=False)
 
-        def coverage_by_runs(runs: Runs) -> Coverage:
+        def coverage_by_runs(runs: ChangesDatabase) -> Coverage:
             nonlocal nothing_covered
             lacks_samples = self.samples.opened is None or runs.gaps.overlaps(GapKind.SAMPLES, span)
             if lacks_samples and _needs_samples(runs, span):
                 # Split at the ranges that no run covers, so that each part's authors can come from another member.
                 missing_bounds = (lvc for gap in runs.missing_ranges(uid, low, high) for lvc in (gap.low, gap.high))
                 bounds = sorted({low, high, *missing_bounds})
-                nothing_covered = nothing_covered._replace(holes=[*pairwise(bounds)][::-1])
+                nothing_covered = nothing_covered._replace(missing_ranges=[*pairwise(bounds)][::-1])
                 return nothing_covered
             missing_ranges = [(gap.low, gap.high) for gap in runs.missing_ranges(uid, low, high)]
             oldest_run = runs.run(uid, "true ORDER BY lvc")
@@ -282,9 +282,9 @@ class Archive:
             return Coverage(missing_ranges, is_final, oldest_lvc, is_lost=runs.gaps.overlaps(GapKind.LOST, span))
 
         coverage: Coverage = self.changes.do(coverage_by_runs, nothing_covered)
-        if coverage is nothing_covered or not coverage.holes:
+        if coverage is nothing_covered or not coverage.missing_ranges:
             return coverage
-        _, oldest_missing_high = coverage.holes[-1]
+        _, oldest_missing_high = coverage.missing_ranges[-1]
         if oldest_missing_high > coverage.oldest_lvc:
             return coverage
         return self.run_on_samples(uid, partial(_cover_with_samples, uid=uid, coverage=coverage), nothing_covered)
@@ -304,12 +304,12 @@ class Archive:
             now_ms,
             capacity_bytes,
             space_count,
-            detail_retention_ms=self.changes_ms,
+            detail_retention_ms=self.detail_retention_ms,
             extra_limit_bytes=extra_limit_bytes,
         )
         choice = choose()
         is_expired_or_extra = choice is not None and choice.batch.rule.cutoff_ms
-        if not is_expired_or_extra and self._is_over_limit() and self.samples.do(Samples.evict_anchor, False):
+        if not is_expired_or_extra and self._is_over_limit() and self.samples.do(SamplesDatabase.evict_anchor, False):
             choice = choose()
         self._batch_file, batch = choice or (None, None)
         self._thinning_backlog_bytes = 0 if batch is None else max(0, self._thinning_backlog_bytes - batch.nbytes)
@@ -369,13 +369,13 @@ class Archive:
 
     # ------------------------------------------------------------ reading history
 
-    def run_on_samples(self, uid: int, task: Callable[[Samples], T], default: Any) -> T:
+    def run_on_samples(self, uid: int, task: Callable[[SamplesDatabase], T], default: Any) -> T:
         """Flushes the pending deltas of a space, and runs a task on the samples file.
 
         Returns `default` if that fails.
         """
 
-        def flush_and_run(samples: Samples) -> T:
+        def flush_and_run(samples: SamplesDatabase) -> T:
             samples.flush(uid)
             return task(samples)
 
@@ -391,11 +391,11 @@ class Archive:
     def time_and_author(self, uid: int, lvc: int) -> tuple[int | None, int]:
         """Returns the time and author of the change that created a version, or (None, 0) if they are unknown."""
 
-        def origin_of_sample(samples: Samples) -> tuple[int | None, int]:
+        def origin_of_sample(samples: SamplesDatabase) -> tuple[int | None, int]:
             before, _ = lookup.samples_around_version(samples, uid, lvc + 1)
             if before is None or before.lvc != lvc:
                 return None, 0
-            return before.made_ms or None, lookup.legacy_author(samples, uid, lvc)
+            return before.created_ms or None, lookup.legacy_author(samples, uid, lvc)
 
         exact_origin = self.changes.do(lambda runs: run_lookup.time_and_author(runs, uid, lvc), None)
         return exact_origin or self.run_on_samples(uid, origin_of_sample, (None, 0))
@@ -403,7 +403,7 @@ class Archive:
     def authors(self, uid: int, after_lvc: int, upto_lvc: int) -> dict[int, AuthorSummary]:
         """Counts the changes after `after_lvc` and up to `upto_lvc` by author. Omits those whose author is unknown."""
 
-        def count_in_runs(runs: Runs) -> tuple[dict[int, AuthorSummary], int]:
+        def count_in_runs(runs: ChangesDatabase) -> tuple[dict[int, AuthorSummary], int]:
             """Also returns the version up to which only the samples of an older release can know the authors."""
             counts = run_lookup.authors(runs, uid, after_lvc, upto_lvc)
             if sum(summary.changes for summary in counts.values()) == upto_lvc - after_lvc:
@@ -422,7 +422,7 @@ class Archive:
         add_authors(authors, run_authors.items())
         return authors
 
-    def with_origin(self, uid: int, step: ReverseDelta) -> ReverseDelta:
+    def with_time_and_author(self, uid: int, step: ReverseDelta) -> ReverseDelta:
         """Returns a delta with the time of its last change, and with its author if there is only one."""
         at_ms, _ = self.changes.do(lambda runs: run_lookup.time_and_author(runs, uid, step.newer_lvc), None) or (0, 0)
         change_count = step.newer_lvc - step.lvc
@@ -436,12 +436,12 @@ class Archive:
         """Returns since when the history before `lvc` is retained by change, second, minute, hour and day."""
         no_samples: list[int | None] = [None] * len(TIERS)
 
-        def retention_of_samples(samples: Samples) -> tuple[list[int | None], int]:
+        def retention_of_samples(samples: SamplesDatabase) -> tuple[list[int | None], int]:
             newest = samples.newest(uid)
             if newest is None:
                 return no_samples, -1
             return [
-                min(newest.made_ms, since_ms or newest.made_ms) for since_ms in lookup.retained_since(samples, uid)
+                min(newest.created_ms, since_ms or newest.created_ms) for since_ms in lookup.retained_since(samples, uid)
             ], newest.lvc
 
         sample_retention = self.run_on_samples(uid, retention_of_samples, (no_samples, -1))
@@ -455,7 +455,7 @@ class Archive:
         Returns None if no deltas lead to the state or a checksum is wrong. Raises CorruptSlot.
         """
 
-        def work(samples: Samples) -> OlderState | None:
+        def work(samples: SamplesDatabase) -> OlderState | None:
             try:
                 return rebuild.step(samples)
             except LookupError:
@@ -474,13 +474,13 @@ class Archive:
         sampled_steps = self.run_on_samples(
             uid, lambda samples: take_steps(_sampled_steps(samples, base), steps_max, bytes_max), []
         )
-        return [self.with_origin(uid, step) for step in sampled_steps]
+        return [self.with_time_and_author(uid, step) for step in sampled_steps]
 
 
 class _GuardedFile:
     """Adapts a file to `ThinnableFile`. The file appears empty while it is closed or failing."""
 
-    def __init__(self, file: ArchiveFile[Runs] | ArchiveFile[Samples]) -> None:
+    def __init__(self, file: ArchiveFile[ChangesDatabase] | ArchiveFile[SamplesDatabase]) -> None:
         self._file = file
 
     def sizes(self) -> tuple[int, int]:
@@ -496,27 +496,27 @@ class _GuardedFile:
         return self._file.do(lambda file: file.thin(batch, lifecycles, now_ms), 0)
 
 
-def _needs_samples(runs: Runs, span: Gap) -> bool:
+def _needs_samples(runs: ChangesDatabase, span: Gap) -> bool:
     """Returns whether any run in a range of versions has no state of its own."""
     first_run = runs.run(span.uid, "lvc <= ? ORDER BY lvc DESC", span.low)
     first_lvc = first_run.lvc if first_run and first_run.last_lvc > span.low else span.low
     return runs.run(span.uid, f"lvc >= ? AND lvc < ? AND NOT flags & {HAS_STATE}", first_lvc, span.high) is not None
 
 
-def _cover_with_samples(samples: Samples, uid: int, coverage: Coverage) -> Coverage:
+def _cover_with_samples(samples: SamplesDatabase, uid: int, coverage: Coverage) -> Coverage:
     """Removes the sampled part of the missing range before the first run.
 
     Releases before 0.6.0 recorded only samples.
     """
     if not (coverage.is_final or samples.legacy_until_ms):
         return coverage
-    *missing_ranges, (low, high) = coverage.holes
+    *missing_ranges, (low, high) = coverage.missing_ranges
     sampled_lvc = lookup.newest_covered_lvc(samples, uid, high)
     if not sampled_lvc:
         return coverage
     if sampled_lvc < high:
         missing_ranges.append((max(low, sampled_lvc), high))
-    return coverage._replace(holes=missing_ranges, oldest_lvc=0)
+    return coverage._replace(missing_ranges=missing_ranges, oldest_lvc=0)
 
 
 def _try_truncate_wal(database: Database) -> None:
@@ -526,25 +526,25 @@ def _try_truncate_wal(database: Database) -> None:
         database.truncate_wal()
 
 
-def _add_gaps(runs: Runs, gaps: list[Gap], kinds: list[GapKind]) -> None:
+def _add_gaps(runs: ChangesDatabase, gaps: list[Gap], kinds: list[GapKind]) -> None:
     runs.gaps.add(gaps, kinds)
 
 
-def _register_all_samples_as_missing(runs: Runs) -> bool:
+def _register_all_samples_as_missing(runs: ChangesDatabase) -> bool:
     """Registers the samples of all spaces as missing, because their file has been replaced.
 
     Returns True, so that the caller can distinguish success from the default value of a failed task.
     """
     uid = 0
     while uids := runs.uids(uid, 1_024):
-        gaps = [Gap(uid, 0, newest.lvc, 0, newest.made_ms) for uid, newest in runs.newest_versions(uids).items()]
+        gaps = [Gap(uid, 0, newest.lvc, 0, newest.created_ms) for uid, newest in runs.newest_versions(uids).items()]
         runs.gaps.add(gaps, [GapKind.SAMPLES])
         uid = uids[-1]
     runs.commit()
     return True
 
 
-def _sampled_steps(samples: Samples, base: StateRef) -> Iterator[ReverseDelta]:
+def _sampled_steps(samples: SamplesDatabase, base: StateRef) -> Iterator[ReverseDelta]:
     """Yields the pages of consecutive samples before `base`, until a delta is missing or corrupt."""
     rebuilt_pages: dict[int, bytes] = {}
 

@@ -22,8 +22,8 @@ import msgspec
 
 from lastgood_server.node.checkpoint.ballast import Ballast
 from lastgood_server.node.checkpoint.content_digest import ContentDigest
-from lastgood_server.node.checkpoint.ledger import CheckpointPlan, RowIndex
-from lastgood_server.node.checkpoint.rows import U64_PAIR, WINDOW, WindowRow, decode, unseal
+from lastgood_server.node.checkpoint.row_index import CheckpointPlan, RowIndex
+from lastgood_server.node.checkpoint.rows import U64_PAIR, WINDOW, WindowRow, decode, verify_and_strip_checksum
 from lastgood_server.node.checkpoint.store import CheckpointBackend, CheckpointDiskFull, no_fault
 from lastgood_server.node.machine import StateMachine
 from lastgood_server.node.state.image import Base, FrozenState
@@ -31,7 +31,7 @@ from lastgood_server.node.state.packed import AnyImage, Packed
 from lastgood_server.node.state.packed_batches import stored_images
 from lastgood_server.node.state.registry import Registry
 from lastgood_server.node.undo.compaction import UndoCompactor
-from lastgood_server.node.undo.record import without_holes
+from lastgood_server.node.undo.record import stored_pieces
 from lastgood_server.wal.checks import FailStop, invariant
 from lastgood_server.wal.undo_log import OFFSET_BITS, UndoLog, UndoSyncJob
 
@@ -44,7 +44,7 @@ INLINE_FREE_SPACES_MAX: Final = 1_000  # freeing more spaces would block the eve
 class Storage:
     """The persistent storage of one state machine, as returned by `recovery.open_storage`.
 
-    `base` identifies the newest durable checkpoint. `recovered` holds its state until a machine has taken it over.
+    `base` identifies the newest durable checkpoint. `recovered_state` holds its state until a machine has taken it over.
     """
 
     store: CheckpointBackend
@@ -52,7 +52,7 @@ class Storage:
     ballast: Ballast  # the emergency reserve of disk space
     row_index: RowIndex
     base: Base | None
-    recovered: FrozenState | None
+    recovered_state: FrozenState | None
 
 
 class CheckpointRun:
@@ -114,14 +114,14 @@ class Checkpointer:
         self._on_fatal = on_fatal
         self._fault = fault
         self._content_digest = ContentDigest(
-            storage.recovered.space_digests.copy() if storage.recovered is not None else None
+            storage.recovered_state.space_digests.copy() if storage.recovered_state is not None else None
         )
         # Holds superseded space images, so that their slots are not reused while the durable checkpoint needs them.
         self._needed: list[object] = []
-        storage.recovered = None
-        undo_book = machine.registry.undo_book
+        storage.recovered_state = None
+        undo_book = machine.registry.undo_index
         blobs = ((blob_no, blob.pieces) for blob_no, blob in undo_book.blobs.items())
-        self._compactor = UndoCompactor(storage.undo, blobs, undo_book.next_blob)
+        self._compactor = UndoCompactor(storage.undo, blobs, undo_book.next_blob_no)
         self._dead_segments: set[int] = set()  # undo segments to drop
         self._last_run_failed = False
         self.needs_rewrite = False  # set if stored rows are corrupt, so that the next checkpoint writes a new file
@@ -147,7 +147,7 @@ class Checkpointer:
         prev_term = self._term_at(index - 1) if index > 1 else 0
         invariant(prev_term is not None, "the journal must retain the entry before the last applied one", index=index)
         started_ms = self._monotonic_ms()
-        self._compactor.compact(self.machine.registry.undo_book)
+        self._compactor.compact(self.machine.registry.undo_index)
         frozen = self.machine.freeze()
         self._needed += frozen.replaced
         frozen.replaced.clear()
@@ -195,7 +195,7 @@ class Checkpointer:
         self._fault("undo synced")
         replace = replace or run.rewrites_file
         row_index = RowIndex(storage.row_index.next_leaf_id) if replace else storage.row_index
-        plan = CheckpointPlan(row_index, run.frozen, content_digest.packed, self._read_window_columns, replace=replace)
+        plan = CheckpointPlan(row_index, run.frozen, content_digest.packed_digests, self._read_window_columns, replace=replace)
         self._commit(plan, run)
         plan.apply_to_row_index()
         run.row_index = row_index
@@ -218,7 +218,7 @@ class Checkpointer:
         key = U64_PAIR.pack(uid, first_lvc)
         row = store.get(WINDOW, key)
         invariant(row is not None, "a chunk in the row index must have a stored row", uid=uid, start=first_lvc)
-        columns: tuple[bytes, ...] = decode(unseal(store.path, WINDOW, key, row or b""), WindowRow, store.path).columns
+        columns: tuple[bytes, ...] = decode(verify_and_strip_checksum(store.path, WINDOW, key, row or b""), WindowRow, store.path).columns
         return columns
 
     def _finish(self, run: CheckpointRun) -> None:
@@ -235,15 +235,15 @@ class Checkpointer:
         self._last_run_failed = False
         self.running = False
         self._dead_segments.update(run.dead_segments)
-        self.drop_undo()
+        self.drop_dead_undo_segments()
         self._fault("released")
         self._on_durable(run.base, (self._monotonic_ms() - run.started_ms) / 1000)
 
     def compact_undo_log(self) -> None:
         """Compacts the undo log between checkpoints. This must not be called while an entry is partly applied."""
-        self._compactor.compact_if_large(self.machine.registry.undo_book)
+        self._compactor.compact_if_large(self.machine.registry.undo_index)
 
-    def drop_undo(self) -> None:
+    def drop_dead_undo_segments(self) -> None:
         """Drops undo segments that no checkpoint needs, unless a reader or the archive needs them."""
         if self._dead_segments and (unused_ids := self.storage.undo.filter_unreferenced(self._dead_segments)):
             self.storage.undo.drop(sorted(unused_ids))
@@ -258,7 +258,7 @@ class Checkpointer:
         self._dead_segments.update(
             segment_id for segment_id in self.storage.undo.dead_segments() if segment_id << OFFSET_BITS >= tail
         )
-        self.drop_undo()
+        self.drop_dead_undo_segments()
 
     def _free_in_thread_if_large(self, last_references: list[Any], space_count: int) -> None:
         """Lets a worker thread free many spaces. A few are simply freed when the caller discards the list."""
@@ -314,8 +314,8 @@ class Checkpointer:
         """
         self._make_durable(run, replace=True)
         if run.content_digest is not None:
-            run.frozen.space_digests.update(run.content_digest.packed)
-        run.compactor = UndoCompactor(self.storage.undo, run.frozen.blobs.items(), run.frozen.meta.blob_no)
+            run.frozen.space_digests.update(run.content_digest.packed_digests)
+        run.compactor = UndoCompactor(self.storage.undo, run.frozen.blobs.items(), run.frozen.meta.next_blob_number)
         run.registry = self.machine.rebuild(run.frozen)
 
     def finish_install(self, run: InstallRun) -> None:
@@ -324,7 +324,7 @@ class Checkpointer:
         self.machine.replace(run.frozen, run.registry)
         self._free_in_thread_if_large(old_registry_holder, len(old_registry_holder[0].by_uid))
         self.storage.undo.set_live_records(
-            piece for pieces in run.frozen.blobs.values() for piece in without_holes(pieces)
+            piece for pieces in run.frozen.blobs.values() for piece in stored_pieces(pieces)
         )
         run.dead_segments = self.storage.undo.dead_segments()
         self._compactor = run.compactor

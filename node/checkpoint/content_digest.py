@@ -33,7 +33,7 @@ class ContentDigest:
     def __init__(self, initial_digests: DigestTable | None = None) -> None:
         """`initial_digests` covers the existing spaces, which incremental states omit until they change."""
         self._space_digests = initial_digests or DigestTable()
-        self.packed: dict[int, bytes] = {}  # the digests of the packed spaces in the last state, by uid
+        self.packed_digests: dict[int, bytes] = {}  # the digests of the packed spaces in the last state, by uid
 
     def compute(self, frozen: FrozenState, *, again: bool = False) -> bytes:
         """Returns the digest of a frozen state, and hashes all its leaves as a side effect.
@@ -42,19 +42,19 @@ class ContentDigest:
         """
         if frozen.whole:
             self._space_digests = DigestTable()
-        self.packed = {}
+        self.packed_digests = {}
         digests = {}
-        level = frozen.meta.extended_meta.needs.level
+        level = frozen.meta.extended_meta.required_build.level
         for uid, image in stored_images(frozen.spaces).items():
             if isinstance(image, Packed):
-                digests[uid] = self.packed[uid] = packed_digest(image)
+                digests[uid] = self.packed_digests[uid] = packed_digest(image)
                 image.digest = image.digest if again else None
             else:
                 _hash_all_leaves(image)
                 digests[uid] = _legacy_space_digest(image) if level < PACKED_SPACES else space_digest(image, level, {})
         self._space_digests.update(digests, frozen.removed_uids)
         hasher = _STATE_HASHER.copy()
-        hasher.update(_encode(msgspec.structs.replace(frozen.meta, blob_no=0)))  # `blob_no` differs between nodes
+        hasher.update(_encode(msgspec.structs.replace(frozen.meta, next_blob_number=0)))  # `next_blob_number` differs between nodes
         self._space_digests.feed(hasher)
         return hasher.digest(DIGEST_BYTES)
 

@@ -24,7 +24,7 @@ import numpy as np
 
 from lastgood_server.node.checkpoint.ballast import Ballast
 from lastgood_server.node.checkpoint.checkpointer import Storage
-from lastgood_server.node.checkpoint.ledger import (
+from lastgood_server.node.checkpoint.row_index import (
     LIVE_PAGE_TABLE,
     SNAPSHOT_PAGE_TABLE,
     UNDO_PAGE_TABLE,
@@ -54,27 +54,27 @@ from lastgood_server.node.checkpoint.rows import (
     adopt_leaf,
     decode,
     have_valid_checksums,
-    seal,
+    append_checksum,
     unpack_leaf,
     unpack_leaf_ids,
     unpack_table,
-    unseal,
+    verify_and_strip_checksum,
 )
 from lastgood_server.node.checkpoint.store import CheckpointBackend, CheckpointStore, no_fault
 from lastgood_server.node.log.levels import THIS_BUILD, Build, require_level
 from lastgood_server.node.pages.digest_table import DigestTable
-from lastgood_server.node.pages.heap import U8, U32, Heap, HeapSet
+from lastgood_server.node.pages.heap import U8Array, U32Array, Heap, HeapSet
 from lastgood_server.node.pages.page_table import Leaf, Leaves
-from lastgood_server.node.state.image import REPLICATED, Base, FrozenState, SnapshotImage, SpaceImage, WindowImage
+from lastgood_server.node.state.image import REPLICATED_TABLES, Base, FrozenState, SnapshotImage, SpaceImage, WindowImage
 from lastgood_server.node.state.packed import PACKED_VERSIONS, AnyImage, Packed
 from lastgood_server.node.state.packed_batches import ROWS_PER_BATCH, RecoverySummary, SpaceImages
 from lastgood_server.node.state.packed_checkpoint import decode_checkpoint_rows
 from lastgood_server.node.tables.rows import RowsImage, Table
-from lastgood_server.node.undo.record import without_holes
+from lastgood_server.node.undo.record import stored_pieces
 from lastgood_server.node.undo.window import columns_of
 from lastgood_server.wal.checks import Corrupt
 from lastgood_server.wal.disk import Disk
-from lastgood_server.wal.frame import NO_OWNER
+from lastgood_server.wal.frame import NO_INCARNATION
 from lastgood_server.wal.undo_log import UndoConfig, UndoLog
 
 CHECKPOINT_DIRECTORY: Final = "checkpoint"
@@ -99,7 +99,7 @@ def open_storage(
     undo_config: UndoConfig | None = None,
     ballast_bytes: int = BALLAST_BYTES,
     checkpoint_directory: str | None = None,
-    incarnation: bytes = NO_OWNER,
+    incarnation: bytes = NO_INCARNATION,
     fault: Callable[[str], None] = no_fault,
     open_store: Callable[..., CheckpointBackend] = CheckpointStore,
     build: Build = THIS_BUILD,
@@ -122,18 +122,18 @@ def open_storage(
         cleanup.callback(store.close)
         header = read_header(store)
         if header is not None:
-            require_level(header.meta.extended_meta.needs, build)
+            require_level(header.meta.extended_meta.required_build, build)
         undo = UndoLog.open(disk, str(root / UNDO_DIRECTORY), undo_config or UndoConfig(), incarnation)
         cleanup.callback(undo.close)
         ballast = Ballast(disk, str(root / BALLAST_FILE), ballast_bytes)
-        heaps.on_disk_full(ballast.release_bytes, lambda: ballast.held_bytes)
-        undo.on_disk_full(ballast.release_bytes)
-        if incarnation != NO_OWNER:
+        heaps.set_disk_full_callback(ballast.release_bytes, lambda: ballast.held_bytes)
+        undo.set_disk_full_callback(ballast.release_bytes)
+        if incarnation != NO_INCARNATION:
             # This must precede recovery, which truncates the undo log to match the checkpoint.
             _check_incarnation(store, incarnation)
         storage = _recover_storage(store, undo, ballast, heaps)
-        if incarnation != NO_OWNER and store.get(STATE, INCARNATION_KEY) is None:
-            store.write(lambda: [(STATE, [(INCARNATION_KEY, seal(INCARNATION_KEY, incarnation))])])
+        if incarnation != NO_INCARNATION and store.get(STATE, INCARNATION_KEY) is None:
+            store.write(lambda: [(STATE, [(INCARNATION_KEY, append_checksum(INCARNATION_KEY, incarnation))])])
         cleanup.pop_all()  # on success, everything stays open
     return storage
 
@@ -146,10 +146,10 @@ def _recover_storage(store: CheckpointBackend, undo: UndoLog, ballast: Ballast, 
         return Storage(store, undo, ballast, RowIndex(), None, None)
     undo.truncate_to(checkpoint.header.undo_tail)
     # The live records of the undo log are the stored pieces of all blobs (groups of undo records).
-    undo.set_live_records(piece for pieces in checkpoint.frozen.blobs.values() for piece in without_holes(pieces))
+    undo.set_live_records(piece for pieces in checkpoint.frozen.blobs.values() for piece in stored_pieces(pieces))
     undo.require_headers()
     for heap in heaps.heaps.values():
-        heap.rebuild()
+        heap.rebuild_free_lists()
     ballast.refill()
     header = checkpoint.header
     base = Base(header.index, header.term, header.prev_index, header.prev_term, header.digest)
@@ -164,7 +164,7 @@ def _check_incarnation(store: CheckpointBackend, incarnation: bytes) -> None:
     incarnation_row = store.get(STATE, INCARNATION_KEY)
     if incarnation_row is None:
         return
-    stored_incarnation = bytes(unseal(store.path, STATE, INCARNATION_KEY, incarnation_row))
+    stored_incarnation = bytes(verify_and_strip_checksum(store.path, STATE, INCARNATION_KEY, incarnation_row))
     if stored_incarnation != incarnation:
         raise Corrupt(
             store.path, 0, f"a checkpoint of incarnation {incarnation.hex()}", f"incarnation {stored_incarnation.hex()}"
@@ -180,7 +180,7 @@ def verify_heap_sample(heaps: HeapSet) -> None:
         used_slots = np.flatnonzero(heap.refs[1 : heap.slots]) + 1
         step = max(1, len(used_slots) // SAMPLED_PAGES)
         sampled_slots = used_slots[::step][: 2 * SAMPLED_PAGES].tolist()
-        corrupt_slots = [slot for slot in sampled_slots if not heap.reread(slot)]
+        corrupt_slots = [slot for slot in sampled_slots if not heap.reverify_slot(slot)]
         if len(corrupt_slots) >= CORRUPT_PAGES_MIN and 2 * len(corrupt_slots) > len(sampled_slots):
             expected = f"pages that match their digests ({len(sampled_slots)} sampled)"
             raise Corrupt(heap.path, corrupt_slots[0] * heap.page_size, expected, f"{len(corrupt_slots)} mismatches")
@@ -209,7 +209,7 @@ def read_header(store: CheckpointBackend) -> CheckpointHeader | None:
     header_row = store.get(STATE, HEADER_KEY)
     if header_row is None:
         return None
-    header: CheckpointHeader = decode(unseal(store.path, STATE, HEADER_KEY, header_row), CheckpointHeader, store.path)
+    header: CheckpointHeader = decode(verify_and_strip_checksum(store.path, STATE, HEADER_KEY, header_row), CheckpointHeader, store.path)
     if (header.checkpoint_version, header.heap_version) != (CHECKPOINT_VERSION, HEAP_VERSION):
         expected = f"checkpoint version {CHECKPOINT_VERSION}, heap version {HEAP_VERSION}"
         raise Corrupt(store.path, 0, expected, f"versions {header.checkpoint_version} and {header.heap_version}")
@@ -248,7 +248,7 @@ class _CheckpointLoader:
             whole=True,
             spaces=SpaceImages(spaces, summary),
             space_digests=packed_digests,
-            tables={table.name: RowsImage(dict(self._load_replicated_table(table))) for table in REPLICATED},
+            tables={table.name: RowsImage(dict(self._load_replicated_table(table))) for table in REPLICATED_TABLES},
         )
         return LoadedCheckpoint(header, frozen, self.row_index)
 
@@ -257,7 +257,7 @@ class _CheckpointLoader:
     def _verified_rows(self, table: str) -> Iterator[tuple[bytes, memoryview]]:
         for key, stored_value in self.store.rows(table):
             key_bytes = bytes(key)
-            yield key_bytes, unseal(self.store.path, table, key_bytes, stored_value)
+            yield key_bytes, verify_and_strip_checksum(self.store.path, table, key_bytes, stored_value)
 
     def _load_replicated_table(self, table: Table) -> Iterator[tuple[Any, Any]]:
         """Yields the decoded (key, row) pairs of a table. For speed, each batch is decoded as one msgpack array."""
@@ -330,7 +330,7 @@ class _CheckpointLoader:
                 ordinary_rows += [(key, value[: -CRC.size]) for key, value in batch if value[0] not in PACKED_VERSIONS]
                 values = tuple(value for value in values if value[0] in PACKED_VERSIONS)
             packed_batch = decode_checkpoint_rows(values, self.store.path, checksum_bytes=CRC.size)
-            uids = packed_batch.rows.fixed["uid"].tolist()
+            uids = packed_batch.rows.fixed_fields["uid"].tolist()
             summary.add(uids, packed_batch.rows)
             digests.append(packed_batch.digests)
             slot_page_sizes = np.repeat(packed_batch.page_sizes, packed_batch.slot_counts)
@@ -353,9 +353,9 @@ class _CheckpointLoader:
         """Verifies a batch of rows, three times as fast as one by one. Raises Corrupt for the first invalid row."""
         if not have_valid_checksums(keys, stored_values):
             for key, value in zip(keys, stored_values, strict=True):
-                unseal(self.store.path, table, key, value)
+                verify_and_strip_checksum(self.store.path, table, key, value)
 
-    def _adopt_slots(self, heap: Heap, slots: U32, page_digests: U8) -> None:
+    def _adopt_slots(self, heap: Heap, slots: U32Array, page_digests: U8Array) -> None:
         """References the slots of packed spaces and sets their digests. Raises Corrupt for a slot beyond the heap."""
         if len(slots) and int(slots.max()) >= heap.slots:
             raise Corrupt(heap.path, heap.slots * heap.page_size, f"slot {slots.max()}", "the end of the file")

@@ -21,7 +21,7 @@ from isal.isal_zlib import crc32
 from lastgood_server.node.pages.digest import DIGEST_BYTES, LEAF_PAGES
 from lastgood_server.node.pages.heap import Heap
 from lastgood_server.node.pages.page_table import BLOCK_BYTES, SLOTS_OFFSET, Leaf, Leaves
-from lastgood_server.node.state.image import REPLICATED, SnapshotMeta, SpaceMeta, StateMeta
+from lastgood_server.node.state.image import REPLICATED_TABLES, SnapshotMeta, SpaceMeta, StateMeta
 from lastgood_server.wal.checks import Corrupt, invariant
 
 CHECKPOINT_VERSION: Final = 1
@@ -33,9 +33,9 @@ SPACE: Final = "space"
 SNAPSHOT: Final = "snapshot"
 RETAINED: Final = "held"  # the page tables that undo records retain
 WINDOW: Final = "window"
-TABLES: Final = (STATE, LEAF, SPACE, SNAPSHOT, RETAINED, WINDOW, *(table.name for table in REPLICATED))
+TABLES: Final = (STATE, LEAF, SPACE, SNAPSHOT, RETAINED, WINDOW, *(table.name for table in REPLICATED_TABLES))
 # Checkpoints from older releases lack these tables.
-OPTIONAL_TABLES: Final = frozenset(table.name for table in REPLICATED if table.level > 1)
+OPTIONAL_TABLES: Final = frozenset(table.name for table in REPLICATED_TABLES if table.level > 1)
 
 HEADER_KEY: Final = b"head"
 U64: Final = Layout(">Q")
@@ -102,12 +102,12 @@ def decode(raw: bytes | memoryview, row_type: Any, path: str) -> Any:
         raise Corrupt(path, 0, f"a value of type {getattr(row_type, '__name__', row_type)}", str(error)) from error
 
 
-def seal(key: bytes, value: bytes) -> bytes:
+def append_checksum(key: bytes, value: bytes) -> bytes:
     """Appends the checksum to a value."""
     return value + CRC.pack(crc32(value, crc32(key)))
 
 
-def unseal(path: str, table: str, key: bytes, stored_value: bytes) -> memoryview:
+def verify_and_strip_checksum(path: str, table: str, key: bytes, stored_value: bytes) -> memoryview:
     """Verifies and removes a value's checksum. Raises Corrupt with the table and key."""
     if len(stored_value) < CRC.size:
         raise Corrupt(f"{path}#{table}/{key.hex()}", 0, "a checksum", f"{len(stored_value)} bytes")

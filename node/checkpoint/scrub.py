@@ -15,16 +15,16 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 
 from lastgood_server.node.checkpoint.checkpointer import Checkpointer
-from lastgood_server.node.checkpoint.rows import LEAF, TABLES, U64, StoredLeaf, unpack_leaf, unseal
+from lastgood_server.node.checkpoint.rows import LEAF, TABLES, U64, StoredLeaf, unpack_leaf, verify_and_strip_checksum
 from lastgood_server.node.pages.digest import DIGEST_BYTES, LEAF_PAGES, leaf_digest, zero_page_digest
-from lastgood_server.node.pages.heap import HASHED, U32, Heap, HeapSet
+from lastgood_server.node.pages.heap import HASHED, U32Array, Heap, HeapSet
 from lastgood_server.node.pages.page_table import SLOTS_OFFSET
 from lastgood_server.node.pages.slot_verification import verify_slots
-from lastgood_server.node.undo.record import without_holes
+from lastgood_server.node.undo.record import stored_pieces
 from lastgood_server.node.undo.window import UndoBook
 from lastgood_server.wal.checks import Corrupt
 from lastgood_server.wal.disk import File
-from lastgood_server.wal.frame import FRAME_HEADER_BYTES, Purpose, read_payload
+from lastgood_server.wal.frame import FRAME_HEADER_BYTES, LogKind, read_payload
 from lastgood_server.wal.journal import RaftJournal
 from lastgood_server.wal.segments import SegmentVerifier
 from lastgood_server.wal.undo_log import UndoLog
@@ -69,7 +69,7 @@ class ScrubReport:
         return self.page_bytes + self.journal_bytes + self.undo_bytes + self.row_bytes
 
     @property
-    def paced_bytes(self) -> int:
+    def cost_bytes(self) -> int:
         """The work so far, for rate limiting. Without a cost per record, small spaces would saturate a CPU."""
         return self.nbytes + RECORD_COST_BYTES * (self.undo_records + self.rows)
 
@@ -98,25 +98,25 @@ def heap_steps(heaps: HeapSet, report: ScrubReport) -> Steps:
             start = stop
 
 
-def _heap_step(heap: Heap, slots: U32, report: ScrubReport) -> ScrubStep:
+def _heap_step(heap: Heap, slots: U32Array, report: ScrubReport) -> ScrubStep:
     # Skip slots that were freed or written since they were listed.
     slots = slots[(heap.refs[slots] > 0) & ((heap.flags[slots] & HASHED) != 0)]
     heap.retain(slots)  # the extra references keep the slots from being freed or written during the read
 
     def release_slots() -> None:
         for slot in slots.tolist():
-            heap.drop(slot)  # removes only this step's reference
+            heap.release_slot(slot)  # removes only this step's reference
 
     def finish(suspect_slots: list[int]) -> None:
         report.pages += len(slots)
         report.page_bytes += len(slots) * heap.page_size
-        report.pages_rotten += sum(not heap.reread(slot) for slot in suspect_slots)
+        report.pages_rotten += sum(not heap.reverify_slot(slot) for slot in suspect_slots)
         release_slots()
 
     return ScrubStep(partial(_find_corrupt_slots, heap, slots), finish, release_slots)
 
 
-def _find_corrupt_slots(heap: Heap, slots: U32) -> list[int]:
+def _find_corrupt_slots(heap: Heap, slots: U32Array) -> list[int]:
     """Returns slots whose stored bytes don't match their digest."""
     corrupt_slots: list[int] = slots[~verify_slots(heap, slots)].tolist()
     return corrupt_slots
@@ -130,7 +130,7 @@ def journal_steps(journal: RaftJournal, report: ScrubReport, on_corrupt: Callabl
     for segment in list(journal.segments[:-1]):
         if segment.file is None:
             continue
-        verifier = SegmentVerifier(segment.file, Purpose.JOURNAL, segment.end)
+        verifier = SegmentVerifier(segment.file, LogKind.JOURNAL, segment.end)
         report.journal_segments += 1
         while not verifier.is_done and segment in journal.segments:
             frames_before = verifier.frames_verified
@@ -182,7 +182,7 @@ def undo_steps(
         blob = get_undo_index().blobs.get(blob_no)
         if blob is None:
             continue
-        batch += [(blob_no, position, size) for position, size in without_holes(blob.pieces)]
+        batch += [(blob_no, position, size) for position, size in stored_pieces(blob.pieces)]
         batch_bytes += blob.stored_bytes
         if batch_bytes >= STEP_BYTES:
             yield _undo_step(get_undo_index, undo, batch, report, on_corrupt)
@@ -309,7 +309,7 @@ def _verify_row_batch(checkpointer: Checkpointer, table: str, after_key: bytes |
     for row_key, stored_value in rows:
         nbytes += len(row_key) + len(stored_value)
         try:
-            value = unseal(store.path, table, row_key, stored_value)
+            value = verify_and_strip_checksum(store.path, table, row_key, stored_value)
             if table == LEAF:
                 location = f"{store.path}#{LEAF}/{row_key.hex()}"
                 check_leaf(location, unpack_leaf(value, location))

@@ -18,7 +18,7 @@ from typing import Any, Final, Protocol
 import lmdb
 
 from lastgood_server.wal.checks import Corrupt, FailStop
-from lastgood_server.wal.disk import RealDisk, extend, is_disk_full
+from lastgood_server.wal.disk import RealDisk, extend_file, is_disk_full
 
 MAP_BYTES: Final = 64 << 20
 MAP_GROWTH: Final = 2
@@ -34,7 +34,7 @@ class CheckpointDiskFull(Exception):
     """The disk is full. The previous checkpoint remains valid."""
 
 
-class Writer(Protocol):
+class ChangeSource(Protocol):
     """Yields the changes of a checkpoint as (table, rows). If `rows` is None, the table is cleared.
 
     It is called again if the transaction is retried after growing the memory map.
@@ -51,7 +51,7 @@ class CheckpointBackend(Protocol):
     @property
     def used_bytes(self) -> int: ...
 
-    def write(self, writer: Writer) -> None: ...
+    def write(self, writer: ChangeSource) -> None: ...
 
     def get(self, table: str, key: bytes) -> bytes | None: ...
 
@@ -59,7 +59,7 @@ class CheckpointBackend(Protocol):
 
     def rows_after(self, table: str, key: bytes | None, bytes_max: int) -> list[tuple[bytes, bytes]]: ...
 
-    def rewrite_file(self, writer: Writer) -> None: ...
+    def rewrite_file(self, writer: ChangeSource) -> None: ...
 
     def close(self) -> None: ...
 
@@ -150,7 +150,7 @@ class CheckpointStore:
         """Bytes from the start of the file to its last used page."""
         return int(self._env.info()["last_pgno"] + 1) * self._page_bytes
 
-    def write(self, writer: Writer) -> None:
+    def write(self, writer: ChangeSource) -> None:
         """Commits the changes from `writer` atomically and durably. Raises CheckpointDiskFull or FailStop."""
         while True:
             try:
@@ -199,7 +199,7 @@ class CheckpointStore:
         try:
             original_size = os.fstat(fd).st_size
             try:
-                extend(fd, self.used_bytes + nbytes)
+                extend_file(fd, self.used_bytes + nbytes)
             except OSError:
                 os.ftruncate(fd, original_size)
                 raise
@@ -242,7 +242,7 @@ class CheckpointStore:
                 has_row = cursor.next()
         return rows
 
-    def rewrite_file(self, writer: Writer) -> None:
+    def rewrite_file(self, writer: ChangeSource) -> None:
         """Writes the rows from `writer` to a new file, which atomically replaces the old one.
 
         No rows are read from the old file, so it may be corrupt. Raises CheckpointDiskFull or FailStop.

@@ -38,21 +38,21 @@ from lastgood_server.node.checkpoint.rows import (
     unpack_leaf,
     unpack_leaf_ids,
     unpack_table,
-    unseal,
+    verify_and_strip_checksum,
 )
 from lastgood_server.node.checkpoint.scrub import ScrubReport, check_leaf, undo_steps
 from lastgood_server.node.checkpoint.store import CheckpointStore
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.pages.digest import DIGEST_BYTES, page_digest, root_digest
-from lastgood_server.node.pages.heap import U8, U32
+from lastgood_server.node.pages.heap import U8Array, U32Array
 from lastgood_server.node.pages.slot_verification import match_digests
-from lastgood_server.node.state.image import BLOB, REPLICATED, SnapshotMeta
-from lastgood_server.node.state.packed_checkpoint import StoredPacked, check_packed, decode_checkpoint_row, is_packed
-from lastgood_server.node.undo.record import Pieces
+from lastgood_server.node.state.image import BLOB, REPLICATED_TABLES, SnapshotMeta
+from lastgood_server.node.state.packed_checkpoint import StoredPackedSpace, check_packed, decode_checkpoint_row, is_packed
+from lastgood_server.node.undo.record import BlobPieces
 from lastgood_server.node.undo.window import Blob, UndoBook
 from lastgood_server.wal.checks import Corrupt
-from lastgood_server.wal.disk import Disk, File, read_or_nothing
-from lastgood_server.wal.frame import FRAME_HEADER_BYTES, Purpose, SegmentHeader, read_payload, unpack_segment_header
+from lastgood_server.wal.disk import Disk, File, read_or_empty
+from lastgood_server.wal.frame import FRAME_HEADER_BYTES, LogKind, SegmentHeader, read_payload, unpack_segment_header
 from lastgood_server.wal.segments import SUFFIX, SegmentScan, TornTail, require_full_length
 from lastgood_server.wal.undo_log import UndoConfig, UndoLog
 
@@ -123,7 +123,7 @@ class _Verifier:
             (SNAPSHOT, self._verify_snapshot),
             (RETAINED, self._verify_retained_leaves),
             (WINDOW, self._make_decode_check(WindowRow)),
-            *((table.name, self._make_decode_check(table.kind)) for table in REPLICATED if table is not BLOB),
+            *((table.name, self._make_decode_check(table.kind)) for table in REPLICATED_TABLES if table is not BLOB),
         ):
             for key, value in self._intact_rows(table):
                 self._run_check(check, f"{store.path}#{table}/{key.hex()}", key, value)
@@ -137,7 +137,7 @@ class _Verifier:
         for key, stored_value in store.rows(table):
             self.report.rows += 1
             try:
-                yield key, unseal(store.path, table, key, stored_value)
+                yield key, verify_and_strip_checksum(store.path, table, key, stored_value)
             except Corrupt as error:
                 self.report.damages.append(error)
 
@@ -169,7 +169,7 @@ class _Verifier:
         check_leaf(location, leaf)
         self._verify_pages(leaf.page_size, leaf.slots, leaf.digests)
 
-    def _verify_pages(self, page_size: int, slots: U32, digests: U8) -> None:
+    def _verify_pages(self, page_size: int, slots: U32Array, digests: U8Array) -> None:
         """Compares every page with its digest."""
         path = str(self.directory / HEAP_DIRECTORY / f"pages-{page_size}")
         if page_size not in self._heap_files:
@@ -177,7 +177,7 @@ class _Verifier:
         file = self._heap_files[page_size]
 
         def read_slots(first_slot: int, count: int) -> bytes:
-            return read_or_nothing(file, count * page_size, first_slot * page_size) if file is not None else b""
+            return read_or_empty(file, count * page_size, first_slot * page_size) if file is not None else b""
 
         is_intact = match_digests(read_slots, page_size, slots, digests)
         self.report.pages += len(is_intact)
@@ -212,7 +212,7 @@ class _Verifier:
         self.report.spaces += 1
         self._verify_page_table(path, row.leaves, row.meta.page_size)
 
-    def _verify_packed_space(self, path: str, space: StoredPacked) -> None:
+    def _verify_packed_space(self, path: str, space: StoredPackedSpace) -> None:
         """Checks the fields and page digests of a space that is stored as a single row (node/state/packed.py)."""
         snapshots = check_packed(space, path)
         self.report.spaces += 1
@@ -252,7 +252,7 @@ class _Verifier:
         stored_value = store.get(SPACE, key) if store is not None else None
         if store is None or stored_value is None:
             raise Corrupt(path, 0, f"space {uid}", "no such row")
-        row: SpaceRow = decode(unseal(store.path, SPACE, key, stored_value), SpaceRow, path)
+        row: SpaceRow = decode(verify_and_strip_checksum(store.path, SPACE, key, stored_value), SpaceRow, path)
         return row.meta.page_size
 
     def _verify_retained_leaves(self, path: str, _key: bytes, value: memoryview) -> None:
@@ -266,7 +266,7 @@ class _Verifier:
         blobs: dict[int, Blob] = {}
 
         def load_blob(path: str, key: bytes, value: memoryview) -> None:
-            blobs[U64.unpack(key)[0]] = Blob.from_pieces(decode(value, Pieces, path), live=1)
+            blobs[U64.unpack(key)[0]] = Blob.from_pieces(decode(value, BlobPieces, path), live=1)
 
         for key, value in self._intact_rows(BLOB.name):
             self._run_check(load_blob, store.path, key, value)
@@ -317,7 +317,7 @@ def _open_segment(disk: Disk, path: str, report: VerifyReport) -> tuple[File, Se
     report.journal_segments += 1
     file = disk.open(path)
     try:
-        header = unpack_segment_header(file.pread(HEADER_READ_BYTES, 0), path, Purpose.JOURNAL)
+        header = unpack_segment_header(file.pread(HEADER_READ_BYTES, 0), path, LogKind.JOURNAL)
         require_full_length(file, header)
         return file, header
     except Corrupt as error:

@@ -8,7 +8,7 @@ from __future__ import annotations
 from abc import abstractmethod
 
 
-class Repairable(Exception):
+class RepairableCorruption(Exception):
     """Stored data is corrupt, but can be fetched from another node."""
 
     @property
@@ -27,7 +27,7 @@ class RottenPage(Exception):
     `cause` identifies the corrupt slot, if it is known.
     """
 
-    def __init__(self, space: str, page: int, detail: str, cause: Repairable | None = None) -> None:
+    def __init__(self, space: str, page: int, detail: str, cause: RepairableCorruption | None = None) -> None:
         self.space = space
         self.page = page
         self.detail = detail

@@ -38,7 +38,7 @@ def pin_at_index(
             state = yield from _pin_from_undo_log(registry, uid, index, source)
         states.append(state)
         if state is not None:
-            batch_bytes += sum(map(len, state.holders)) + (state.small.size if state.small else 0)
+            batch_bytes += sum(map(len, state.holders)) + (state.pinned_if_small.size if state.pinned_if_small else 0)
         if batch_bytes >= BATCH_BYTES:
             break
         yield None
@@ -70,7 +70,7 @@ def _pin_from_undo_log(
     registry: Registry, uid: int, index: int, at_ms: int
 ) -> Generator[None, None, StateAtIndex | None]:
     """Reconstructs the state after the entry. A space that has not changed since then stays packed."""
-    space = registry.look_up(uid)
+    space = registry.metadata_of(uid)
     log_time = registry.clock.position_after(index, at_ms)
     if space is None or not existed_at(space, log_time):
         return None
@@ -79,7 +79,7 @@ def _pin_from_undo_log(
     if not isinstance(lvc, int):
         return _with_metadata(space, None)
     yield from finish_deferred_table_work(registry, key)
-    pinned: object = pin_live(registry, key, for_long=True)
+    pinned: object = pin_live(registry, key, freeze=True)
     if isinstance(pinned, PinnedVersion) and pinned.lvc != lvc:
         for pinned in pin_version(registry, key, lvc):
             if pinned is None:

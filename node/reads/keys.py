@@ -32,7 +32,7 @@ class KeyReader(Reader):
         """Returns the row of a key, or None if the key does not exist."""
         return self.registry.kv.get(key)
 
-    def below(self, prefix: str, start: str = "") -> Iterator[tuple[str, KvRow]]:
+    def scan_prefix(self, prefix: str, start: str = "") -> Iterator[tuple[str, KvRow]]:
         """Yields (key, row) for the keys with a prefix, from the key `start` on. Deleted keys have the value None."""
         return self.registry.kv.below(prefix, start)
 
@@ -40,9 +40,9 @@ class KeyReader(Reader):
         """Returns an index that increases whenever the key changes."""
         return self.registry.kv.index_of(key)
 
-    def index_below(self, prefix: str) -> int:
+    def index_of_prefix(self, prefix: str) -> int:
         """Returns an index that increases whenever any key with the prefix changes."""
-        return self.registry.kv.index_below(prefix)
+        return self.registry.kv.index_of_prefix(prefix)
 
     @property
     def newest_index(self) -> int:
@@ -65,7 +65,7 @@ class KeyReader(Reader):
         """Returns whether this cluster belongs to a fleet, as shown by a valid cluster map in the key `fleet/map`."""
         return has_fleet_map(self.registry.kv)
 
-    def open_release(self, prefix: str) -> UpdateInfo | None:
+    def find_open_release(self, prefix: str) -> UpdateInfo | None:
         """Returns the open release whose keys overlap `prefix`.
 
         An update is considered only if it has a *holder*, a process that keeps it open. That process advances the
@@ -79,15 +79,15 @@ class KeyReader(Reader):
                     return update
         return None
 
-    def change_slices(self, prefix: str, limit: int, *, exact: bool) -> Iterator[list[tuple[KvChange, KvRow]] | None]:
+    def find_changes_in_slices(self, prefix: str, limit: int, *, exact: bool) -> Iterator[list[tuple[KvChange, KvRow]] | None]:
         """Finds the newest changes under a prefix, each with its resulting row. With `exact`, `prefix` is one key."""
         return find_key_changes(self.registry.kv, prefix, limit, exact=exact)
 
-    def index_at_slices(self, prefix: str, at_ms: int) -> Iterator[int | Refusal | None]:
+    def find_index_at_time_in_slices(self, prefix: str, at_ms: int) -> Iterator[int | Refusal | None]:
         """Finds the index of the last change before a time."""
         return find_key_index_at_time(self.registry, prefix, at_ms)
 
-    def old_row_slices(self, prefix: str, index: int, *, undo: bool) -> Iterator[OldRows | Refusal | None]:
+    def find_old_rows_in_slices(self, prefix: str, index: int, *, undo: bool) -> Iterator[OldRows | Refusal | None]:
         """Finds the rows that a rollback of the prefix to `index` would restore.
 
         With `undo`, only the single change with that index is reversed, so the result is the rows that it replaced.

@@ -1,7 +1,7 @@
 """Pins a version of a space for reading.
 
 A `PinnedVersion` references frozen page table leaves, so its pages stay unchanged for as long as the object exists. The
-exceptions are `peek_live` and `pin_live` without `for_long`. They avoid freezing the table, so their results are valid
+exceptions are `peek_live` and `pin_live` without `freeze`. They avoid freezing the table, so their results are valid
 only until the caller returns to the event loop.
 
 A *packed* space is held as compact bytes instead of objects, and unpacking it is slow (node/state/space_cache.py).
@@ -24,7 +24,7 @@ from lastgood_server.node.pages.damage import RottenPage
 from lastgood_server.node.pages.digest import root_of_data
 from lastgood_server.node.pages.heap import CorruptSlot, Heap
 from lastgood_server.node.pages.page_table import Leaves, read_checksummed_pages, read_leaves
-from lastgood_server.node.rollback.catch_up import find, live_view
+from lastgood_server.node.rollback.catch_up import find_caught_up_view, live_view
 from lastgood_server.node.snapshots.labels import find_update_snapshot, unknown_snapshot
 from lastgood_server.node.state.registry import Registry
 from lastgood_server.node.state.roots import hash_leaf
@@ -101,7 +101,7 @@ class PinnedVersion(msgspec.Struct, frozen=True):
             page for page, _, _ in remapped_pages(other.leaves, self.leaves) if page * self.heap.page_size < self.size
         ]
 
-    def step_to(self, older: PinnedVersion, made_ms: int) -> ReverseDelta:
+    def reverse_delta_to(self, older: PinnedVersion, made_ms: int) -> ReverseDelta:
         """Returns the reverse delta from this version, created at `made_ms`, to an older one. Raises CorruptSlot."""
         return ReverseDelta(
             self.lvc, made_ms, None, older.lvc, older.size, changed_pages(self.heap, self.leaves, older.leaves)
@@ -121,13 +121,13 @@ class PinnedVersion(msgspec.Struct, frozen=True):
         return RottenPage(self.space, -1, str(error), error)
 
 
-def pin_live(registry: Registry, name: str, *, for_long: bool) -> PinnedVersion | Refusal:
+def pin_live(registry: Registry, name: str, *, freeze: bool) -> PinnedVersion | Refusal:
     """Pins the live state.
 
-    Set `for_long` to read it after returning to the event loop. That freezes the table, so later writes must copy
+    Set `freeze` to read it after returning to the event loop. That freezes the table, so later writes must copy
     pages.
     """
-    metadata = registry.look_up(registry.spaces.uid_of(name)) if for_long else None
+    metadata = registry.metadata_of(registry.spaces.uid_of(name)) if freeze else None
     if metadata is not None and not registry.bulk.has_pending_rollback(metadata):
         epoch = registry.bulk.epoch_of(metadata)
         return PinnedVersion(
@@ -137,7 +137,7 @@ def pin_live(registry: Registry, name: str, *, for_long: bool) -> PinnedVersion 
     if stored_space is None:
         return unknown_space(name)
     space, epoch = live_view(registry, stored_space)
-    leaves = space.table.freeze() if for_long else space.table.leaves
+    leaves = space.table.freeze() if freeze else space.table.leaves
     return PinnedVersion(name, space.uid, space.size, space.lvc, epoch, None, space.heap, leaves)
 
 
@@ -152,12 +152,12 @@ def peek_live(registry: Registry, name: str) -> PinnedVersion | Refusal:
         counters, heap, leaves = stored_state
         if counters.seen == bulk.seq and uid not in bulk.replacements:  # no bulk operation is pending
             return PinnedVersion(name, uid, counters.size, counters.lvc, counters.epoch, None, heap, leaves)
-    return pin_live(registry, name, for_long=True)
+    return pin_live(registry, name, freeze=True)
 
 
 def pin_snapshot(registry: Registry, name: str, ref: str) -> PinnedVersion | Refusal:
     """Pins a snapshot. `ref` is its ID, `@label` or `update:LABEL`."""
-    space = find(registry, name)
+    space = find_caught_up_view(registry, name)
     if space is None:
         return unknown_space(name)
     if ref.startswith(UPDATE_TARGET_PREFIX):
@@ -194,6 +194,6 @@ class StateAtIndex(NamedTuple):
     holders: list[str]  # the holders of pins on any snapshot of the space
 
     @property
-    def small(self) -> PinnedVersion | None:
+    def pinned_if_small(self) -> PinnedVersion | None:
         """The state, if it is retained and no larger than STATE_BYTES_MAX."""
         return self.pinned if self.pinned and self.pinned.size <= STATE_BYTES_MAX else None

@@ -139,7 +139,7 @@ class UpdateReader(Reader):
         began_after_takeover = not isinstance(snapshot, Refusal) and snapshot.facts.epoch >= space.owner
         return None if began_after_takeover else update
 
-    def uncovered_slices(self, uids: Iterable[int]) -> Iterator[Refusal | bool | None]:
+    def check_no_open_update_in_slices(self, uids: Iterable[int]) -> Iterator[Refusal | bool | None]:
         """Checks that no open update covers these spaces. The result is True or a refusal."""
         registry = self.registry
         if not self.open:

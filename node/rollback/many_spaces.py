@@ -63,7 +63,7 @@ from lastgood_server.node.snapshots.take import (
     snapshot_older_state,
     trim_rings,
 )
-from lastgood_server.node.state.registry import PREPARED_TTL, Registry
+from lastgood_server.node.state.registry import PREPARED_ROLLBACK_TTL, Registry
 from lastgood_server.node.state.space import MOMENT, SpaceState
 from lastgood_server.node.tables.bulk import BulkEnd, BulkOperation, BulkSnapshot, BulkUndoSnapshot
 from lastgood_server.node.undo.window import DiscardingUndoBook
@@ -87,7 +87,7 @@ class BulkRollbacks:
     def take_preparation_snapshot(self, request: BulkSnapshotOp, position: int) -> Result:
         """Takes the temporary bulk snapshot that a later `RollbackSpacesOp` refers to."""
         entry_fields = {**self.catalogue.next_bulk_fields(), "counter": request.counter}
-        self.registry.add_bulk(
+        self.registry.add_bulk_operation(
             BulkSnapshot(prefix=request.prefix, reason=MOMENT, ttl_ms=ROLLBACK_PREPARATION_MS_MAX, **entry_fields)
         )
         return SnapshotsDone(self.catalogue.moment.index, [], spaces=self.registry.count(request.prefix))
@@ -114,11 +114,11 @@ class BulkRollbacks:
         deferred_replacements: list[Replacement] = []
         may_defer = registry.bulk.replacement_bytes < DEFERRED_BYTES_MAX
         for older in request.spaces:
-            metadata = registry.look_up(older.uid)
+            metadata = registry.metadata_of(older.uid)
             if metadata is not None and metadata.gone is None:
                 pending = [operation for operation in registry.bulk.since(metadata.seen) if operation.covers(metadata)]
                 is_at_snapshot = pending == [bulk_snapshot]
-                if isinstance(older, Replacement) and may_defer and is_at_snapshot and metadata.lvc == older.base:
+                if isinstance(older, Replacement) and may_defer and is_at_snapshot and metadata.lvc == older.base_lvc:
                     deferred_replacements.append(older)
                     yield None
                     continue
@@ -126,7 +126,7 @@ class BulkRollbacks:
                     self.catalogue.find(metadata.name)  # applies the pending bulk operations
             space = registry.by_uid.get(older.uid)
             state = None if space is None else copy_at_bulk_snapshot(registry, space, bulk_snapshot.seq)
-            if space is None or state is None or state.lvc != older.base:
+            if space is None or state is None or state.lvc != older.base_lvc:
                 yield PREPARATION_OUTDATED
                 return
             if isinstance(older, Replacement):
@@ -141,7 +141,7 @@ class BulkRollbacks:
             yield None
 
         if deferred_replacements and bulk_snapshot.seq not in registry.bulk.replacement_counts:
-            registry.set_timer(bulk_snapshot.now_ms + ROLLBACK_PREPARATION_MS_MAX, PREPARED_TTL, bulk_snapshot.seq)
+            registry.set_timer(bulk_snapshot.now_ms + ROLLBACK_PREPARATION_MS_MAX, PREPARED_ROLLBACK_TTL, bulk_snapshot.seq)
         registry.bulk.add_replacements(bulk_snapshot, deferred_replacements)
         undo_book = DiscardingUndoBook()
         for space, state, tx, writes in checked_spaces:
@@ -189,14 +189,14 @@ class BulkRollbacks:
         registry = self.registry
         epoch = 0
         if back:
-            registry.counter += 1
-            epoch = registry.counter
+            registry.epoch_counter += 1
+            epoch = registry.epoch_counter
         for seq in bulk_seqs:
             snapshot = registry.bulk.operations[seq]
             if only_uids != () and (scope := self._scope_fields(snapshot, prefix)) is not None:
                 scope["uids"] = only_uids or scope["uids"]
                 end_fields: dict[str, Any] = {"update": update, "is_rollback": back, "reason": reason, "fence": epoch}
-                registry.add_bulk(
+                registry.add_bulk_operation(
                     BulkEnd(to=(snapshot.seq,), **scope, **end_fields, **self.catalogue.next_bulk_fields())
                 )
         return epoch
@@ -259,7 +259,7 @@ class BulkRollbacks:
         target_seqs = [snapshot.seq for snapshot in targets]
         epoch = self.end_bulk_snapshots(target_seqs, prefix=request.prefix, reason=request.reason, only_uids=only_uids)
         if request.fence is not None:  # all spaces under that prefix also get the new epoch
-            registry.add_bulk(
+            registry.add_bulk_operation(
                 BulkEnd(
                     to=(), is_rollback=False, prefix=request.fence, fence=epoch, **self.catalogue.next_bulk_fields()
                 )
@@ -283,7 +283,7 @@ class BulkRollbacks:
             )
         for target in targets:
             if (scope := self._scope_fields(target, prefix)) is not None:
-                registry.add_bulk(
+                registry.add_bulk_operation(
                     make_snapshot(reason="rollback", label=label, **scope, **self.catalogue.next_bulk_fields())
                 )
 

@@ -77,7 +77,7 @@ def replace_spaces(
 
     undone_write_count = 0
     for count, replacement in enumerate(replacement_by_uid.values(), 1):
-        if not _is_at_version(registry, replacement.uid, replacement.base):
+        if not _is_at_version(registry, replacement.uid, replacement.base_lvc):
             space = registry.by_uid.get(replacement.uid)
             subject = f"a space (uid {replacement.uid})" if space is None else f"space {space.name!r}"
             # The code `rate_limited` indicates that a retry may succeed.
@@ -108,15 +108,15 @@ def replace_spaces(
     label = undo_label(catalogue, request.ident)
     uids = tuple(sorted(replacement_by_uid))
     catalogue.add_bulk_snapshot(request.prefix or "", (), reason="rollback", label=label, uids=uids)
-    registry.counter += 1  # allocates the new epoch of the spaces, which the operation stores as `fence`
+    registry.epoch_counter += 1  # allocates the new epoch of the spaces, which the operation stores as `fence`
     operation = make_operation(
         prefix=request.prefix or "",
         uids=uids,
-        fence=registry.counter,
+        fence=registry.epoch_counter,
         reason=request.reason,
         **catalogue.next_bulk_fields(),
     )
-    registry.add_bulk(operation)
+    registry.add_bulk_operation(operation)
     replacements = iter(replacement_by_uid.values())
     while batch := list(islice(replacements, REPLACEMENTS_PER_SLICE)):
         registry.bulk.add_replacements(operation, batch)

@@ -21,7 +21,7 @@ from lastgood_server.node.undo.record import (
 RECORDS_PER_SLICE: Final = 64
 
 
-def page_at_version(registry: Registry, uid: int, page: int, version: int) -> Iterator[bytes | None]:
+def page_content_candidates(registry: Registry, uid: int, page: int, version: int) -> Iterator[bytes | None]:
     """Yields candidates for the content of a page, the most likely first, and None where other work may run.
 
     Must run on the event loop that applies the log. The space may change during a yield, which does not invalidate the
@@ -64,10 +64,10 @@ def _undo_page(registry: Registry, space: SpaceState, page: int, version: int) -
     while page_version != version:
         # The space or its oldest undo records may have been removed during a yield. While the space is registered,
         # `window` is the same object as `space.window`.
-        window = registry.undo_book.windows.get(space.uid)
+        window = registry.undo_index.windows.get(space.uid)
         if registry.by_uid.get(space.uid) is not space or window is None or lvc < max(window.first_lvc, version):
             return
-        record = registry.undo_book.read(window, lvc)
+        record = registry.undo_index.read(window, lvc)
         retained_leaves = space.window.retained.get(lvc)
         if retained_leaves is not None and (record.head.kind == ROLLBACK or page >> 8 in retained_leaves):
             page_version, content = _read_page(space.heap, retained_leaves, page)

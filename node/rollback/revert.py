@@ -24,28 +24,28 @@ from lastgood_server.node.log.levels import (
 )
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.log.results import Refusal, RollbackDone
-from lastgood_server.node.pages.damage import LocalCorruption, Repairable
-from lastgood_server.node.pages.page_table import Bools, Leaf, Table, pages_since, shrink, stamp_versions, used_pages
-from lastgood_server.node.rollback.count import WHOLE, changes_since, record_rollback
+from lastgood_server.node.pages.damage import LocalCorruption, RepairableCorruption
+from lastgood_server.node.pages.page_table import Bools, Leaf, Table, pages_since, shrink_leaf, stamp_versions, used_pages
+from lastgood_server.node.rollback.count import WHOLE_STATE, changes_since, record_rollback
 from lastgood_server.node.rollback.undo_records import PastState, slots_to_undo, undo_to_version
 from lastgood_server.node.snapshots.take import ApplyContext, resolve_kind, take_snapshot
 from lastgood_server.node.state.space import MOMENT, SnapshotState, SpaceState
 from lastgood_server.node.tables.events import EventBook
 from lastgood_server.node.undo.record import (
     AUTHOR,
-    AUTHORED,
+    HAS_AUTHOR,
     INTERVAL_MAX,
     RECORD_HEADER,
     RECORD_VERSION,
     ROLLBACK,
-    ROLLED_BACK,
+    ROLLBACK_BODY,
     Context,
 )
 from lastgood_server.node.undo.window import UndoBook
 from lastgood_server.node.writes.transact import check_pages, touch_page, truncate_pages
 
 
-def outside_window(space: SpaceState, lvc: int) -> Refusal | None:
+def check_in_undo_window(space: SpaceState, lvc: int) -> Refusal | None:
     """Returns a refusal if version `lvc` is outside the undo window of the space."""
     oldest = space.window.from_lvc
     newest = space.lvc
@@ -149,7 +149,7 @@ class Reverter:
 
         `epoch` is the new epoch. `part` identifies the path that is rolled back, or is WHOLE (see `rollback_part_id`).
         """
-        if part != WHOLE:
+        if part != WHOLE_STATE:
             record_rollback(space, replacement.lvc, part)
         previous = self._preserve_current(space, None if replacement.undone is None else replacement.lvc, entry)
         copy = self.copy_with_replacement(space, replacement, space.lvc)
@@ -165,23 +165,23 @@ class Reverter:
         Raises LocalCorruption for a corrupt last page, because a space that is catching up with a bulk operation cannot
         wait for a repair and retry.
         """
-        space.heap.ensure(len(replacement.pages) + 1)
+        space.heap.ensure_free_slots(len(replacement.pages) + 1)
         copy = space.with_content(space, space.epoch, space.table.freeze(), space.context())
         copy.lvc = lvc + 1
         copy.transactions = space.transactions + 1
         for offset, block in writes_of(replacement, space.page_size):
             page = offset // space.page_size
-            leaf = copy.table.own(page >> 8)
+            leaf = copy.table.writable_leaf(page >> 8)
             if old_slot := leaf.slot_of[page & 255]:  # not copied: its bytes are not needed and may be corrupt
                 leaf.slot_of[page & 255] = space.heap.alloc()
-                space.heap.drop(old_slot)
+                space.heap.release_slot(old_slot)
             start = touch_page(copy, leaf, page, copy.lvc, []) * space.page_size
             space.heap.view[start : start + space.page_size] = block
         if replacement.size < space.size:
             try:
                 for _ in check_pages(copy, Tx(space.name, [], size=replacement.size), []):
                     pass
-            except Repairable as error:
+            except RepairableCorruption as error:
                 raise LocalCorruption(f"the last page of space {space.name!r} is damaged: {error}") from error
             for _ in truncate_pages(copy, replacement.size, copy.lvc):
                 pass
@@ -195,13 +195,13 @@ class Reverter:
 
         Yields None where other work may run, and finally the result. If it raises Repairable, nothing has changed.
         """
-        space.heap.ensure(slots_to_undo(space, lvc))
+        space.heap.ensure_free_slots(slots_to_undo(space, lvc))
         space.state = "rolling_back"
         restored_state = PastState.of(space, space.table.freeze())
         try:
             for _ in undo_to_version(restored_state, self.undo_book, space, lvc):
                 yield None
-        except Repairable:
+        except RepairableCorruption:
             space.state = "active"  # the rollback is retried after the repair
             raise
         previous = self._preserve_current(space, lvc, entry)
@@ -218,7 +218,7 @@ class Reverter:
         """
         undone_count = 0 if to_lvc is None else changes_since(space, to_lvc) or 0
         if to_lvc is not None and entry.level >= ROLLBACK_HISTORY:
-            record_rollback(space, to_lvc, WHOLE)
+            record_rollback(space, to_lvc, WHOLE_STATE)
         context = space.context()
         snapshot = space.snapshots.get(space.snapshot_seq) if entry.level >= PREPARED_ROLLBACKS else None
         snapshot_origin = (
@@ -266,22 +266,22 @@ class Reverter:
         leaf_numbers, page_mask = changed_pages
         pages_reverted = stamp_versions(restored_state.table, leaf_numbers, page_mask, from_lvc + 1)
         if len(old_leaves) == 1 and leaf_numbers:  # shrinking is not worth its cost in a large space
-            shrink(*old_leaves.values())
+            shrink_leaf(*old_leaves.values())
         space.table = restored_state.table
         space.size = restored_state.size
         space.pages = restored_state.pages
         space.set_context(restored_state.context)
         space.lvc = from_lvc + 1
-        space.changed = entry.stamp
+        space.last_change_stamp = entry.stamp
         space.epoch = epoch or space.epoch + 1
         space.log_seq += 1
 
         author = AUTHOR.pack(self.undo_book.author) if self.undo_book.author else b""
         header = RECORD_HEADER.pack(
-            ROLLBACK, AUTHORED if author else 0, len(author), 0, RECORD_VERSION, 0, space.uid, space.lvc, space.epoch,
+            ROLLBACK, HAS_AUTHOR if author else 0, len(author), 0, RECORD_VERSION, 0, space.uid, space.lvc, space.epoch,
             entry.index, entry.wall_ms, space.log_seq, size_before, space.size, pages_before, *previous.context,
         )  # fmt: skip
-        record = header + author + ROLLED_BACK.pack(from_lvc, to_lvc, target_id, previous.snapshot.id, pages_reverted)
+        record = header + author + ROLLBACK_BODY.pack(from_lvc, to_lvc, target_id, previous.snapshot.id, pages_reverted)
         space.window.retain(space.lvc, old_leaves)
         self.undo_book.log_retained_pages(space.uid, space.lvc, space.heap, old_leaves, range(size_before), entry.level)
         self.undo_book.append(

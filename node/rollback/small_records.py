@@ -114,7 +114,7 @@ def undo_small_records(
     for page_count, last in enumerate(group_ends, 1):
         oldest = records_by_page[last]
         page, version, mark, was_present, offset, _, nbytes, before_crc, _ = row_of[oldest]
-        leaf = table.own(page >> 8)
+        leaf = table.writable_leaf(page >> 8)
         index = page & 255
         heap = table.heap
         slot = leaf.slot_of[index]
@@ -127,7 +127,7 @@ def undo_small_records(
             snapshot_slot := snapshot_pages.find(heap, page, version, lvc_of[oldest], offset, nbytes, before_crc)
         ):
             heap.ref_of[snapshot_slot] += 1
-            heap.drop(slot)
+            heap.release_slot(slot)
             leaf.slot_of[index] = snapshot_slot
         else:
             for record in records_by_page[first : last + 1]:

@@ -32,7 +32,7 @@ from lastgood_server.node.rollback.small_records import (
 from lastgood_server.node.state.space import SpaceState
 from lastgood_server.node.undo.record import (
     HEADER_CONTEXT_INDEX,
-    KEEPS_TAIL,
+    HAS_TRUNCATED_TAIL,
     RECORD_HEADER,
     RECORD_VERSION,
     ROLLBACK,
@@ -60,7 +60,7 @@ def slots_to_undo(space: SpaceState, to_lvc: int) -> int:
     window = space.window
     # Rollbacks and truncations retain the leaves that they replaced, which can contain pages that are absent now.
     retaining_lvcs = [lvc for lvc in window.retained if lvc > to_lvc]
-    present_pages_max = space.pages + sum(map(window.retained_by, retaining_lvcs)) // space.page_size
+    present_pages_max = space.pages + sum(map(window.bytes_retained_by, retaining_lvcs)) // space.page_size
     copied_pages_max = min(window.pages_since(to_lvc), space.max_pages, present_pages_max)
     leaf_numbers = set(space.table.leaves)
     for lvc in retaining_lvcs:
@@ -116,7 +116,7 @@ def undo_to_version(state: PastState, undo_book: UndoBook, space: SpaceState, to
         headers = rows_at(raw, starts, HEADER_DTYPE)
         seq_stop = _check_batch_sequence(headers, window.uid, lvc, seq_stop)
         is_small = (headers["kind"] == TX) & (headers["ranges"] == 1) & (headers["pages"] == 1)
-        is_small &= headers["flags"] & KEEPS_TAIL == 0
+        is_small &= headers["flags"] & HAS_TRUNCATED_TAIL == 0
         if window.retained:
             is_small &= ~np.isin(headers["lvc"], list(window.retained))
         lvc -= len(starts)
@@ -190,7 +190,7 @@ def undo_record(table: Table, record: UndoRecord, window: UndoWindow) -> Iterato
     for count, (page, version, mark, was_present) in enumerate(record.pages, 1):
         if count % LEAF_PAGES == 0:
             yield
-        leaf = table.own(page >> 8)
+        leaf = table.writable_leaf(page >> 8)
         index = page & 255
         leaf.version_of[index] = version
         leaf.mark_of[index] = mark

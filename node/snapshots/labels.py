@@ -41,8 +41,8 @@ def rollback_to_time_hint(wall_ms: int) -> str:
 def remember_label(space: SpaceState, info: SnapshotInfo, at_ms: int) -> None:
     """Records the removal of a snapshot's label, unless another snapshot still has that label."""
     if info.label is not None and info.label not in space.labels:
-        other_labels = [removal for removal in space.removed if removal.label != info.label]
-        space.removed = (*other_labels, RemovedLabel(info.label, info.id, at_ms))[-REMOVED_LABELS_MAX:]
+        other_labels = [removal for removal in space.removed_labels if removal.label != info.label]
+        space.removed_labels = (*other_labels, RemovedLabel(info.label, info.id, at_ms))[-REMOVED_LABELS_MAX:]
 
 
 def unknown_snapshot(space: SpaceState, ref: str) -> Refusal:
@@ -50,7 +50,7 @@ def unknown_snapshot(space: SpaceState, ref: str) -> Refusal:
     is known.
     """
     detail = f"space {space.name!r} has no snapshot {ref!r}"
-    for removal in space.removed:
+    for removal in space.removed_labels:
         if ref == f"@{removal.label}":
             timestamp = f"{datetime.fromtimestamp(removal.at_ms // 1000, UTC):%Y-%m-%dT%H:%M:%SZ}"
             detail += (
@@ -59,7 +59,7 @@ def unknown_snapshot(space: SpaceState, ref: str) -> Refusal:
     return Refusal("not_found", detail)
 
 
-def with_notice(result: ResultT, evictions: list[EvictedSnapshot]) -> ResultT:
+def with_eviction_notice(result: ResultT, evictions: list[EvictedSnapshot]) -> ResultT:
     """Reports the snapshots that an operation has evicted in its result, if the result has a `notice` field."""
     if not evictions or "notice" not in result.__struct_fields__:
         return result

@@ -20,10 +20,10 @@ def begin_recreation(space: SpaceState) -> None:
 
     Only the first call during an update has an effect.
     """
-    if space.before is None:
+    if space.previous_settings is None:
         # The stored form of a policy can carry other attributes of the space, which are left empty here.
         policy = encode_policy(kept_policy(space.policy, (), 0, (), None, ()))
-        space.before = PreviousSettings(policy, space.max_pages, space.forked_from, space.snapshot_seq)
+        space.previous_settings = PreviousSettings(policy, space.max_pages, space.forked_from, space.snapshot_seq)
         space.protect_previous_snapshots()
 
 
@@ -35,8 +35,8 @@ def end_recreation(
     `is_rollback` means that the update is being rolled back, which restores the original settings. The preserved
     snapshots become subject to normal retention again, except for `keep`, which the caller still needs.
     """
-    original = space.before
-    space.before = None
+    original = space.previous_settings
+    space.previous_settings = None
     if original is None:
         return
     if is_rollback:
@@ -46,12 +46,12 @@ def end_recreation(
         space.policy = policy
         space.max_pages = original.max_pages
         space.forked_from = original.forked_from
-    last_preserved_id = original.snapshots
+    last_preserved_id = original.last_snapshot_id
     released_snapshots = [
         snapshot for snapshot in space.snapshots.values() if snapshot.id <= last_preserved_id and snapshot is not keep
     ]
     for snapshot in released_snapshots:
         space.set_covered(snapshot, covered=False)
     for snapshot in released_snapshots:
-        if not snapshot.pins and not snapshot.dropped:
+        if not snapshot.pins and not snapshot.is_removed:
             apply_snapshot_retention(space, snapshot, entry, events)

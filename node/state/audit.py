@@ -123,13 +123,13 @@ class Auditor:
             return None
         for uid in view.removed_uids:
             self._snapshot_digests.pop(uid, None)
-        level = view.meta.extended_meta.needs.level
+        level = view.meta.extended_meta.required_build.level
         self._space_digests.update(
             {uid: self._hash_space(uid, image, level) for uid, image in view.spaces.items()}, view.removed_uids
         )
         hasher = _STATE_HASHER.copy()
         # The number of the next undo blob is excluded, because it differs between nodes.
-        hasher.update(_encode((msgspec.structs.replace(view.meta, blob_no=0), view.counts)))
+        hasher.update(_encode((msgspec.structs.replace(view.meta, next_blob_number=0), view.counts)))
         self._space_digests.feed(hasher)
         return hasher.digest(DIGEST_BYTES)
 

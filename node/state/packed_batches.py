@@ -13,7 +13,7 @@ from typing import Any, Final
 import numpy as np
 import numpy.typing as npt
 
-from lastgood_server.node.pages.heap import U32
+from lastgood_server.node.pages.heap import U32Array
 from lastgood_server.node.state.image import SpaceImage
 from lastgood_server.node.state.packed import (
     COLD_HEADER,
@@ -26,7 +26,7 @@ from lastgood_server.node.state.packed import (
     Row,
     unpack,
 )
-from lastgood_server.node.undo.window import ENTRY, ENTRY_DTYPE, WEIGHT_DTYPE, UndoEntry
+from lastgood_server.node.undo.window import ENTRY, ENTRY_DTYPE, WINDOW_SIZE_DTYPE, UndoEntry
 from lastgood_server.wal.checks import Corrupt
 
 ROWS_PER_BATCH: Final = 16_384  # rows processed by one NumPy step
@@ -57,7 +57,7 @@ class PackedRowBatch:
         self.starts = self.ends + checksum_bytes - sizes
         self._buffer = np.frombuffer(b"".join(encoded_rows), np.uint8)
         # The fixed fields of each row, as a structured array with the field names of `Row`.
-        self.fixed = self.gather(self.starts, ROW.size).view(_ROW_DTYPE).ravel()
+        self.fixed_fields = self.gather(self.starts, ROW.size).view(_ROW_DTYPE).ravel()
         live_slot_count = self.column("live_slot_count")
         self.other_slot_count = self.column("snapshot_slot_count") + self.column("retained_slot_count")
         self.slot_counts = live_slot_count + self.other_slot_count  # total number of slots
@@ -73,7 +73,7 @@ class PackedRowBatch:
 
     def column(self, field: str) -> npt.NDArray[np.int64]:
         """Returns one field of all rows, as integers."""
-        return self.fixed[field].astype(np.int64)
+        return self.fixed_fields[field].astype(np.int64)
 
     def gather(self, starts: npt.NDArray[np.int64], size: int) -> npt.NDArray[np.uint8]:
         """Returns a matrix with the `size` bytes at each of the offsets in `starts`."""
@@ -94,7 +94,7 @@ class PackedRowBatch:
         """Returns the bytes of the items that `item_offsets` locates."""
         return self.gather(self.item_offsets(starts, counts, size), size)
 
-    def all_slots(self) -> U32:
+    def all_slots(self) -> U32Array:
         """Returns the slots of all rows, each in the order of `Packed.slots`."""
         return self.gather(self._slot_offsets(), SLOT_BYTES).view(np.uint32).ravel()
 
@@ -152,21 +152,21 @@ class RecoverySummary:
 
     def add(self, uids: list[int], rows: PackedRowBatch) -> None:
         """Adds the rows of further spaces."""
-        fixed_fields = rows.fixed
+        fixed_fields = rows.fixed_fields
         self.uids += uids
         self.names += rows.names()
         self.uids_with_timers_or_deletions += fixed_fields["uid"][fixed_fields["has_timers_or_deletions"] != 0].tolist()
         self.page_retaining_uids += fixed_fields["uid"][fixed_fields["retains"] != 0].tolist()
         self.snapshot_count += int(rows.column("snapshots").sum())
         self.page_bytes += int((rows.slot_counts << rows.column("page_shift")).sum())
-        self._window_weights.append(fixed_fields[list(WEIGHT_DTYPE.names or ())].astype(WEIGHT_DTYPE))
+        self._window_weights.append(fixed_fields[list(WINDOW_SIZE_DTYPE.names or ())].astype(WINDOW_SIZE_DTYPE))
         self._blob_numbers.append(rows.record_column("blob"))
         self._record_lengths.append(rows.record_column("length"))
 
     @property
     def window_weights(self) -> npt.NDArray[np.void]:
-        """The size of each space's undo window, as an array of `WEIGHT_DTYPE`."""
-        return np.concatenate([np.empty(0, WEIGHT_DTYPE), *self._window_weights])
+        """The size of each space's undo window, as an array of `WINDOW_SIZE_DTYPE`."""
+        return np.concatenate([np.empty(0, WINDOW_SIZE_DTYPE), *self._window_weights])
 
     @property
     def blob_numbers(self) -> npt.NDArray[np.uint64]:

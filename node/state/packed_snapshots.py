@@ -60,19 +60,19 @@ class PackedSnapshots:
         """Sets the attributes that a partly unpacked space needs to manage snapshots. The snapshots have no leaves."""
         cold_fields = self._cold_fields
         space.name = self._tail[COLD_HEADER.size : self._name_stop].decode()
-        space.before = None
+        space.previous_settings = None
         space.snapshot_seq = cold_fields.snapshot_seq
         space.snapshot_lvc = cold_fields.snapshot_lvc
-        space.removed = cold_fields.removed_labels
+        space.removed_labels = cold_fields.removed_labels
         space.taken = cold_fields.bulk_snapshots
         space.gone = cold_fields.deletion
-        space.away = cold_fields.deleted_periods
+        space.deleted_periods = cold_fields.deleted_periods
         space.snapshots = {}
         space.labels = {}
         space.snapshot_ids_by_ring = {}
-        space.pinned = 0
+        space.pinned_snapshot_count = 0
         for meta in cold_fields.snapshots:
-            space.add_snapshot(SnapshotState(meta.facts, {}, meta.after, meta.due_ms))
+            space.add_snapshot(SnapshotState(meta.facts, {}, meta.dirty_counters, meta.due_ms))
 
     def encode(self, space: SpaceState, live: Packed) -> tuple[Row, bytes]:
         """Returns the fixed fields and the tail of a row that has the current snapshots of `space`.
@@ -92,7 +92,7 @@ class PackedSnapshots:
         cold_fields = self._cold_fields
         fields = (
             cold_fields.created_ms, cold_fields.forked_from, cold_fields.interval_due_ms, space.snapshot_seq,
-            space.snapshot_lvc, space.removed, space.taken, cold_fields.deletion, cold_fields.deleted_periods,
+            space.snapshot_lvc, space.removed_labels, space.taken, cold_fields.deletion, cold_fields.deleted_periods,
             tables, metas,
         )  # fmt: skip
         new_cold_fields = (

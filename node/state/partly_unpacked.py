@@ -93,10 +93,10 @@ def unpack_partly(packed: Packed) -> SpaceState:
     space.window = UndoWindow(row.uid, row.first_lvc, raw[records_offset:tail_offset], row.counted)
     tail = raw[tail_offset:]
     space.policy = policy_at(tail, 0)
-    space.changed = None
+    space.last_change_stamp = None
     if row.version == LAST_CHANGE_FORMAT:
         index, wall_ms, space.window.last_evicted_index = LAST_CHANGE.unpack_from(tail, last_change_offset(row))
-        space.changed = index, wall_ms
+        space.last_change_stamp = index, wall_ms
     space.packed_parts = packed, row, tail
     space.owner = 0  # A space that has an owner is never packed.
     for part in (*untracked_parts, space.window):
@@ -155,8 +155,8 @@ def _build_row(space: SpaceState, row: Row, tail: bytes) -> Packed:
                 ref_of[slot] += 1
     entries = memoryview(window.entries)[window.head * _ENTRY_BYTES :]
     version, last_change = (
-        (LAST_CHANGE_FORMAT, LAST_CHANGE.pack(*space.changed, window.last_evicted_index))
-        if space.changed
+        (LAST_CHANGE_FORMAT, LAST_CHANGE.pack(*space.last_change_stamp, window.last_evicted_index))
+        if space.last_change_stamp
         else (BASIC_FORMAT, b"")
     )
     cold_section = tail[: last_change_offset(row)]

@@ -24,7 +24,7 @@ from typing import Final, NamedTuple, TypeAlias
 import numpy as np
 
 from lastgood_server.node.log.results import PolicyRecord, SnapshotInfo
-from lastgood_server.node.pages.heap import U32, Heap
+from lastgood_server.node.pages.heap import U32Array, Heap
 from lastgood_server.node.pages.page_table import Leaves, slot_of
 from lastgood_server.node.state.image import SpaceMeta
 from lastgood_server.node.state.packed import (
@@ -40,7 +40,7 @@ from lastgood_server.node.state.packed import (
 from lastgood_server.node.state.packed_batches import RecoverySummary
 from lastgood_server.node.state.partly_unpacked import change_snapshots, repack
 from lastgood_server.node.state.space import SpaceState
-from lastgood_server.node.undo.window import UndoEntry, WindowWeight
+from lastgood_server.node.undo.window import UndoEntry, WindowSize
 from lastgood_server.wal.checks import invariant
 
 # The number of spaces that stay fully unpacked. Rolling back an update of 10,000 spaces takes three times as long if
@@ -51,7 +51,7 @@ PARTLY_UNPACKED_FACTOR: Final = 5
 EVICTIONS_PER_ACCESS: Final = 2  # evictions attempted from each full cache when a space is added or unpacked
 UNPACKS_PER_GC: Final = 128  # spaces that are fully unpacked between two explicit garbage collections
 NAMES_PER_CHUNK: Final = 1_024
-REMOVED_UIDS_SLACK: Final = 64  # `Spaces.order` is rebuilt when its removed uids exceed half of it by this many
+REMOVED_UIDS_SLACK: Final = 64  # `Spaces.sorted_uids` is rebuilt when its removed uids exceed half of it by this many
 
 SpaceMetadata: TypeAlias = PackedSummary | SpaceState  # a read-only view with the fields of `PackedSummary`
 SpaceCounters: TypeAlias = Row | SpaceState  # a much cheaper view with only `size`, `lvc`, `epoch` and `seen`
@@ -63,7 +63,7 @@ class FirstPage(NamedTuple):
     """A snapshot, and the slot of its page 0."""
 
     heap: Heap
-    facts: SnapshotInfo  # the snapshot's metadata
+    snapshot_info: SnapshotInfo  # the snapshot's metadata
     slot: int
     root: bytes | None  # the digest of its content, if known
 
@@ -84,8 +84,8 @@ class Spaces:
         self.objects_max = OBJECTS_MAX
         self.packed_snapshot_count = 0  # number of snapshots in spaces that are neither deleted nor fully unpacked
         self.names = SortedNames()
-        self.order = array("Q")  # all uids in ascending order, including some of removed spaces
-        self._removed_count = 0  # number of removed spaces in `order`
+        self.sorted_uids = array("Q")  # all uids in ascending order, including some of removed spaces
+        self._removed_count = 0  # number of removed spaces in `sorted_uids`
         self._unpacks_since_gc = 0
         # `Freezer` installs these callbacks.
         self.unpack_partly: Callable[[Packed], SpaceState] = _fail_without_freezer
@@ -95,8 +95,8 @@ class Spaces:
 
     def add(self, space: SpaceState) -> None:
         """Adds a fully unpacked space. Adding it again is harmless."""
-        if not self.order or space.uid > self.order[-1]:
-            self.order.append(space.uid)
+        if not self.sorted_uids or space.uid > self.sorted_uids[-1]:
+            self.sorted_uids.append(space.uid)
         self.objects[space.uid] = space
         self.fully_unpacked[space.uid] = None
         self._pack_some()
@@ -106,12 +106,12 @@ class Spaces:
         del self.objects[space.uid], self.fully_unpacked[space.uid]
         self.replace(space.uid, None)
         self._removed_count += 1
-        if self._removed_count > REMOVED_UIDS_SLACK + len(self.order) // 2:
-            self.order = array("Q", [uid for uid in self.order if uid in self.objects or uid in self.images])
+        if self._removed_count > REMOVED_UIDS_SLACK + len(self.sorted_uids) // 2:
+            self.sorted_uids = array("Q", [uid for uid in self.sorted_uids if uid in self.objects or uid in self.images])
             self._removed_count = 0
 
     def __len__(self) -> int:
-        return len(self.order) - self._removed_count
+        return len(self.sorted_uids) - self._removed_count
 
     def bind_name(self, name: str, uid: int) -> None:
         self.uids[name] = uid
@@ -153,18 +153,18 @@ class Spaces:
         self.replaced = []
         return replaced_images
 
-    def window_weight(self, uid: int) -> WindowWeight | None:
+    def window_weight(self, uid: int) -> WindowSize | None:
         """Returns the size of a packed space's undo window, which determines its eviction rank."""
         image = self.images.get(uid)
         if not isinstance(image, Packed):
             return None
         row = image.row
-        return WindowWeight(row.records, row.counted, row.retained_bytes, row.retains != 0)
+        return WindowSize(row.records, row.counted, row.retained_bytes, row.retains != 0)
 
-    def entry(self, uid: int, lvc: int) -> UndoEntry | None:
+    def undo_entry(self, uid: int, lvc: int) -> UndoEntry | None:
         """Returns the entry of that LVC in a packed space's undo window, if there is one."""
         packed = self.packed(uid)
-        return None if packed is None else packed.entry(lvc)
+        return None if packed is None else packed.undo_entry(lvc)
 
     def restore(self, images: dict[int, AnyImage], summary: RecoverySummary, ever_deleted_uids: set[int]) -> None:
         """Loads the images of a whole state, and binds the names of its packed spaces.
@@ -172,7 +172,7 @@ class Spaces:
         The caller must index the spaces that are not packed, and those in `ever_deleted_uids`.
         """
         self.images = images
-        self.order = array("Q", sorted(images))
+        self.sorted_uids = array("Q", sorted(images))
         names_and_uids = zip(summary.names, summary.uids, strict=True)
         # The name of a deleted space may belong to another space by now.
         self.uids.update(
@@ -241,7 +241,7 @@ class Spaces:
     def changed_ms(self, uid: int) -> int | None:
         """Returns the wall time of the last change, without pending bulk operations. The space stays packed."""
         if (space := self.objects.get(uid)) is not None:
-            _, wall_ms = space.changed or (None, None)
+            _, wall_ms = space.last_change_stamp or (None, None)
             return wall_ms
         if (packed := self.packed(uid)) is None:
             return None
@@ -266,7 +266,7 @@ class Spaces:
         packed = self.packed(uid)
         return packed is not None and packed.is_certainly_at(lvc, bulk_seq)
 
-    def newest_key(self, uid: int) -> int:
+    def newest_undo_key(self, uid: int) -> int:
         """Returns the `UndoEntry.key` of the last change, or 0 if the undo window is empty."""
         if (space := self.objects.get(uid)) is not None:
             return space.window.newest_key
@@ -319,7 +319,7 @@ class Spaces:
         packed = self.packed(uid)
         return None if packed is None else (packed.row, packed.heap, packed.leaves())
 
-    def finish_some(self, uid: int) -> bool:
+    def materialize_table_batch(self, uid: int) -> bool:
         """Completes some of a rollback's deferred page table work. Returns whether more remains.
 
         Without these calls, freezing the table would have to do all of that work in one step.
@@ -327,7 +327,7 @@ class Spaces:
         space = self.objects.get(uid)
         return space is not None and space.table.materialize_batch()
 
-    def tables_with(self, uid: int, heap: Heap, slots: U32) -> Tables:
+    def tables_referring_to(self, uid: int, heap: Heap, slots: U32Array) -> Tables:
         """Returns all page tables of a space, or an empty list if a quick check shows that none refers to `slots`."""
         if (packed := self.packed(uid)) is not None:
             if packed.heap is not heap or not np.isin(np.frombuffer(packed.slots, np.uint32), slots).any():
@@ -497,10 +497,10 @@ class SpacesByUid(Mapping[int, SpaceState]):
         return uid in self._spaces.objects or uid in self._spaces.images
 
     def __iter__(self) -> Iterator[int]:
-        return filter(self.__contains__, self._spaces.order[:])
+        return filter(self.__contains__, self._spaces.sorted_uids[:])
 
     def __reversed__(self) -> Iterator[int]:
-        return filter(self.__contains__, reversed(self._spaces.order))
+        return filter(self.__contains__, reversed(self._spaces.sorted_uids))
 
     def __len__(self) -> int:
         return len(self._spaces)

@@ -16,7 +16,7 @@ from lastgood_server.node.tables.rows import Rows
 AUTHORS_MAX: Final = 100_000
 
 
-class AuthorBook:
+class AuthorTable:
     """Maps authors to numbers, starting at 1, and back. Only apply modifies it."""
 
     def __init__(self) -> None:

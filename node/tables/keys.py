@@ -77,7 +77,7 @@ class KvBook:
         self.listener: Callable[[Collection[str]], None] | None = None  # gets the changed keys; must not raise
         self._sorted_keys: list[str] = []  # the keys of `rows`, ascending
         self._uncommitted: dict[str, KvRow | None] = {}  # key changed since the last commit -> its previous row
-        self._prefix_indexes: dict[str, int] = {}  # the cache of `index_below`
+        self._prefix_indexes: dict[str, int] = {}  # the cache of `index_of_prefix`
         self.table = Rows[str, KvRow](lambda key: self.rows.get(key), lambda: self.rows)
         self.log_table = Rows[int, KvChange](self._find_change, self._logged_seqs, lambda: self.meta.log_seq)
         self.authors = Rows[int, int](newest=lambda: self.meta.newest)  # index of a change -> author number, if known
@@ -107,7 +107,7 @@ class KvBook:
         row = self.rows.get(key)
         return self.meta.pruned_index if row is None else row.modify_index
 
-    def index_below(self, prefix: str) -> int:
+    def index_of_prefix(self, prefix: str) -> int:
         """Returns an index that increases when any key with the prefix changes, and never decreases."""
         newest_index = self._prefix_indexes.get(prefix)
         if newest_index is None:

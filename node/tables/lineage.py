@@ -32,7 +32,7 @@ class Ancestor(NamedTuple):
 
 
 class Lineage(NamedTuple):
-    """The unique key and the ancestors of a cluster. Before the first recovery, `key` is empty and `key_of` applies."""
+    """The unique key and the ancestors of a cluster. Before the first recovery, `key` is empty and `initial_cluster_key` applies."""
 
     key: str = ""
     ancestors: tuple[Ancestor, ...] = ()  # the last ANCESTORS_MAX ancestors, oldest first
@@ -51,7 +51,7 @@ class Lineage(NamedTuple):
         return next((ancestor for ancestor in reversed(self.ancestors) if incarnation in ancestor.incarnations), None)
 
 
-def key_of(name: str, incarnations: Mapping[str, str]) -> str:
+def initial_cluster_key(name: str, incarnations: Mapping[str, str]) -> str:
     """Returns the key of a cluster that has never been recovered.
 
     It is unique because the cluster's first log entry records a random incarnation for each member.

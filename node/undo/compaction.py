@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from lastgood_server.node.pages.damage import LocalCorruption
-from lastgood_server.node.undo.record import Pieces, without_holes
+from lastgood_server.node.undo.record import BlobPieces, stored_pieces
 from lastgood_server.node.undo.window import UndoBook
 from lastgood_server.wal.checks import Corrupt
 from lastgood_server.wal.frame import FRAME_HEADER_BYTES, SEGMENT_HEADER_BYTES
@@ -30,7 +30,7 @@ OVERSIZE_COPY_BYTES_MAX: Final = 256 << 10
 class UndoCompactor:
     """Copies the live records out of mostly dead segments, so that those segments can be deleted."""
 
-    def __init__(self, undo: UndoLog, blobs: Iterable[tuple[int, Pieces]], next_blob_no: int) -> None:
+    def __init__(self, undo: UndoLog, blobs: Iterable[tuple[int, BlobPieces]], next_blob_no: int) -> None:
         """`blobs` has the number and pieces of each restored blob, and `next_blob_no` is the first unused number."""
         self._undo = undo
         self._next_blob_no = next_blob_no
@@ -38,8 +38,8 @@ class UndoCompactor:
         for blob_no, pieces in blobs:
             self._add_blob(blob_no, pieces)
 
-    def _add_blob(self, blob_no: int, pieces: Pieces) -> None:
-        for position, _ in without_holes(pieces):
+    def _add_blob(self, blob_no: int, pieces: BlobPieces) -> None:
+        for position, _ in stored_pieces(pieces):
             blob_numbers = self._blobs_by_segment.get(position >> OFFSET_BITS)
             if blob_numbers is None:
                 blob_numbers = self._blobs_by_segment[position >> OFFSET_BITS] = deque()
@@ -70,10 +70,10 @@ class UndoCompactor:
 
     def _compact(self, undo_index: UndoBook, segments: list[int], budget_bytes: int) -> None:
         """Copies live records out of these segments until the budget or the disk space is exhausted."""
-        for blob_no in range(self._next_blob_no, undo_index.next_blob):
+        for blob_no in range(self._next_blob_no, undo_index.next_blob_no):
             if blob_no in undo_index.blobs:
                 self._add_blob(blob_no, undo_index.blobs[blob_no].pieces)
-        self._next_blob_no = undo_index.next_blob
+        self._next_blob_no = undo_index.next_blob_no
         for segment in segments:
             budget_bytes = self._copy_live_records(segment, undo_index, budget_bytes)
             if budget_bytes < 0:

@@ -27,7 +27,7 @@ class EvictionQueue:
     nodes.
 
     A rank may increase at any time without notice. If it may have decreased, or if the uid is new, the caller must add
-    the uid to `outdated`, which is cheap. `first` looks up the outdated ranks, unless `update` has already done so.
+    the uid to `outdated_uids`, which is cheap. `first` looks up the outdated ranks, unless `update` has already done so.
     This keeps each call short even with a million uids.
 
     A sort key combines a rank and a uid in one integer. The uids are divided into groups, and only the lowest key of
@@ -35,7 +35,7 @@ class EvictionQueue:
     """
 
     def __init__(self) -> None:
-        self.outdated: set[int] = set()
+        self.outdated_uids: set[int] = set()
         self.restart(())
 
     def restart(self, uids: Iterable[int]) -> None:
@@ -44,7 +44,7 @@ class EvictionQueue:
         self._lowest_key_by_group: dict[int, int] = {}
         self._heap: list[int] = []
         self._drop_restored()
-        self.outdated.update(uids)
+        self.outdated_uids.update(uids)
 
     def restore(self, uids: npt.NDArray[np.uint64], ranks: npt.NDArray[np.int64]) -> None:
         """Loads all ranks of a restored state."""
@@ -54,16 +54,16 @@ class EvictionQueue:
 
     def update(self, rank_of: RankLookup, uids_max: int) -> None:
         """Looks up the ranks of up to `uids_max` outdated uids."""
-        for _ in range(min(uids_max, len(self.outdated))):
-            uid = self.outdated.pop()
+        for _ in range(min(uids_max, len(self.outdated_uids))):
+            uid = self.outdated_uids.pop()
             self._enqueue(uid, rank_of(uid))
-        if not self.outdated:
-            self.outdated.clear()  # This shrinks the hash table, which `pop` would otherwise scan at its peak size.
+        if not self.outdated_uids:
+            self.outdated_uids.clear()  # This shrinks the hash table, which `pop` would otherwise scan at its peak size.
 
     def first(self, rank_of: RankLookup) -> int | None:
         """Returns the uid whose records are evicted next, None if there are no records."""
-        if self.outdated:
-            self.update(rank_of, len(self.outdated))
+        if self.outdated_uids:
+            self.update(rank_of, len(self.outdated_uids))
         while (sort_key := self._lowest_key()) is not None:
             uid = sort_key & _UID_MASK
             if (current_rank := rank_of(uid)) == sort_key >> UID_BITS:
@@ -74,7 +74,7 @@ class EvictionQueue:
     def skip_first(self) -> int:
         """Removes and returns the first uid, whose records cannot be evicted yet.
 
-        The caller must add it to `outdated` later.
+        The caller must add it to `outdated_uids` later.
         """
         uid = (self._lowest_key() or 0) & _UID_MASK
         self._enqueue(uid, None)

@@ -18,8 +18,8 @@ from lastgood_server.node.log.levels import MEDIUM_STATE_RUNS
 from lastgood_server.node.pages.damage import LocalCorruption
 from lastgood_server.wal.checks import invariant
 
-Pieces = tuple[tuple[int, int], ...]  # the undo log position and length of each piece of a blob (see window.py)
-HOLE: Final = 0  # position of a piece that is not stored, because all its records were evicted
+BlobPieces = tuple[tuple[int, int], ...]  # the undo log position and length of each piece of a blob (see window.py)
+HOLE_POSITION: Final = 0  # position of a piece that is not stored, because all its records were evicted
 
 RECORD_VERSION: Final = 1
 # Kinds of records.
@@ -27,8 +27,8 @@ TX: Final = 1
 ROLLBACK: Final = 2
 # Flags of records.
 SETS_SIZE: Final = 1  # the transaction set the size after writing its ranges, which used an additional log_seq
-KEEPS_TAIL: Final = 2  # the last range holds the bytes that the new size truncated, and has no log_seq of its own
-AUTHORED: Final = 4  # the transaction ID is followed by the number of the author (node/tables/authors.py)
+HAS_TRUNCATED_TAIL: Final = 2  # the last range holds the bytes that the new size truncated, and has no log_seq of its own
+HAS_AUTHOR: Final = 4  # the transaction ID is followed by the number of the author (node/tables/authors.py)
 AUTHOR: Final = Layout(">I")
 
 # `UndoHeader` names the fields of RECORD_HEADER.
@@ -37,9 +37,9 @@ PAGE: Final = Layout(">QQIB")  # page, version before, mark before, present befo
 RANGE: Final = Layout(">QIIII")  # offset, length, length of the before-image, its CRC, CRC of the written bytes
 PAGE_AND_RANGE: Final = Layout(">QQIBQIIII")  # one PAGE followed by one RANGE, which is the most common case
 # from_lvc, to_lvc, target snapshot (0 = none), snapshot of the state before the rollback, pages_reverted
-ROLLED_BACK: Final = Layout(">QQQQQ")
-RETAINED: Final = Layout(">QQQI?")  # uid, lvc, offset, length of the image that follows, whether the image is complete
-SMALL_BYTES: Final = 4096  # a state is small if it fits into one page of the minimum size
+ROLLBACK_BODY: Final = Layout(">QQQQQ")
+RETAINED_PAGES_HEADER: Final = Layout(">QQQI?")  # uid, lvc, offset, length of the image that follows, whether the image is complete
+SMALL_STATE_BYTES_MAX: Final = 4096  # a state is small if it fits into one page of the minimum size
 # This fits a saved state of 256 KiB with its padding. For a larger space, the archive stores only periodic samples.
 MEDIUM_BYTES: Final = 384 << 10
 RANGE_BYTES_MAX: Final = 1 << 20  # longer writes become several ranges
@@ -119,7 +119,7 @@ invariant(
 
 def log_seq_count(ranges: Any, flags: Any) -> Any:
     """Returns how many log_seqs a transaction used. The arguments may be integers or NumPy columns."""
-    return ranges + (flags & SETS_SIZE) - (flags & KEEPS_TAIL) // KEEPS_TAIL
+    return ranges + (flags & SETS_SIZE) - (flags & HAS_TRUNCATED_TAIL) // HAS_TRUNCATED_TAIL
 
 
 class UndoRange(NamedTuple):
@@ -154,14 +154,14 @@ class UndoRecord(NamedTuple):
         return PAGE.iter_unpack(self.page_rows)
 
     @property
-    def written(self) -> list[UndoRange]:
+    def written_ranges(self) -> list[UndoRange]:
         """The ranges that the transaction wrote, without the tail that it truncated."""
-        return self.ranges[:-1] if self.head.flags & KEEPS_TAIL else self.ranges
+        return self.ranges[:-1] if self.head.flags & HAS_TRUNCATED_TAIL else self.ranges
 
 
-def without_holes(pieces: Pieces) -> Pieces:
+def stored_pieces(pieces: BlobPieces) -> BlobPieces:
     """Returns the pieces that are in the undo log."""
-    return pieces if len(pieces) == 1 else tuple(piece for piece in pieces if piece[0] != HOLE)
+    return pieces if len(pieces) == 1 else tuple(piece for piece in pieces if piece[0] != HOLE_POSITION)
 
 
 _PEEKED_FIELDS: Final = Layout(">BxHH2xIQQ")  # selects kind, id_bytes, ranges, pages, uid and lvc from RECORD_HEADER
@@ -177,7 +177,7 @@ def peek_record(raw: memoryview, start: int) -> tuple[int, int, int]:
             + RECORD_HEADER.size
             + id_bytes
             + page_count * PAGE.size
-            + (ROLLED_BACK.size if kind == ROLLBACK else 0)
+            + (ROLLBACK_BODY.size if kind == ROLLBACK else 0)
         )
         range_rows = raw[ranges_start : ranges_start + range_count * RANGE.size]
         return (
@@ -206,13 +206,13 @@ def _decode_record(raw: memoryview) -> UndoRecord:
     if header.version != RECORD_VERSION:
         raise LocalCorruption(f"unsupported undo record version {header.version}; expected {RECORD_VERSION}")
     body_start = RECORD_HEADER.size + header.id_bytes
-    has_author = header.flags & AUTHORED
+    has_author = header.flags & HAS_AUTHOR
     author: int = AUTHOR.unpack_from(raw, body_start - AUTHOR.size)[0] if has_author else 0
     tx_id_stop = body_start - AUTHOR.size if has_author else body_start
     tx_id = str(raw[RECORD_HEADER.size : tx_id_stop], "utf-8")
     rollback = None
     if header.kind == ROLLBACK:
-        rollback = ROLLED_BACK.unpack_from(raw, body_start)
+        rollback = ROLLBACK_BODY.unpack_from(raw, body_start)
     page_stop = body_start + header.pages * PAGE.size
     if page_stop > len(raw):
         raise ValueError(f"the record is too short for its {header.pages} pages")
@@ -225,6 +225,6 @@ def _decode_record(raw: memoryview) -> UndoRecord:
     return UndoRecord(header, tx_id, raw[body_start:page_stop], ranges, rollback, author)
 
 
-def exact_bytes_max(level: int) -> int:
+def unsampled_state_bytes_max(level: int) -> int:
     """Returns the size up to which the archive stores a state together with its changes, at this feature level."""
-    return MEDIUM_BYTES if level >= MEDIUM_STATE_RUNS else SMALL_BYTES
+    return MEDIUM_BYTES if level >= MEDIUM_STATE_RUNS else SMALL_STATE_BYTES_MAX

@@ -11,7 +11,7 @@ from lastgood_server.node.log.commands import OwnedTx, Tx
 from lastgood_server.node.log.results import Refusal
 from lastgood_server.node.state.registry import Registry
 from lastgood_server.node.state.space import SpaceState
-from lastgood_server.node.writes.transact import check_etag, check_owner, check_tx, with_new_epoch
+from lastgood_server.node.writes.transact import check_etag, check_owner, check_tx, with_epoch_if_changed
 
 
 def check_joint(registry: Registry, spaces: Sequence[SpaceState], parts: Sequence[Tx]) -> Refusal | None:
@@ -40,7 +40,7 @@ def _check_part(registry: Registry, space: SpaceState, part: Tx) -> Refusal | No
         or (check_etag(space, part.etag) if part.etag else None)
         or check_tx(space, part, part.writes, registry.limits)
     )
-    return None if refusal is None else with_new_epoch(refusal, space, part.etag)
+    return None if refusal is None else with_epoch_if_changed(refusal, space, part.etag)
 
 
 def _check_updates(registry: Registry, spaces: Sequence[SpaceState]) -> Refusal | None:

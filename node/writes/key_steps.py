@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from lastgood_server.node.log.commands import KvStep
-from lastgood_server.node.log.results import KvDone, KvFound, KvRow, Refusal, Result
+from lastgood_server.node.log.results import KvDone, KvStepResult, KvRow, Refusal, Result
 from lastgood_server.node.tables.keys import (
     BYTES_MAX,
     CHANGES_PER_SLICE,
@@ -60,7 +60,7 @@ def run_steps(key_table: KvBook, steps: list[KvStep], log_index: int, at_ms: int
         yield refusal
         return
     index = key_table.next_index(log_index)
-    result_rows: list[KvFound] = []
+    result_rows: list[KvStepResult] = []
     failures = []
     for step_number, step in enumerate(steps):
         if step.verb == "delete-tree":
@@ -79,7 +79,7 @@ def run_steps(key_table: KvBook, steps: list[KvStep], log_index: int, at_ms: int
     yield refusal or KvDone(key_table.meta.newest, result_rows)
 
 
-def _check_outcome(key_table: KvBook, result_rows: list[KvFound], failures: list[dict[str, object]]) -> Refusal | None:
+def _check_outcome(key_table: KvBook, result_rows: list[KvStepResult], failures: list[dict[str, object]]) -> Refusal | None:
     """Returns a refusal if a step has failed or a limit is exceeded. The caller then reverts all steps."""
     if failures:
         return Refusal("conflict", str(failures[0]["why"]), {"failed": failures})
@@ -99,11 +99,11 @@ def check_capacity(key_table: KvBook) -> Refusal | None:
     return None
 
 
-def _get_tree(key_table: KvBook, step: KvStep) -> list[KvFound]:
-    return [KvFound(key, row) for key, row in key_table.below(step.key) if row.value is not None]
+def _get_tree(key_table: KvBook, step: KvStep) -> list[KvStepResult]:
+    return [KvStepResult(key, row) for key, row in key_table.below(step.key) if row.value is not None]
 
 
-def _run_step(key_table: KvBook, step: KvStep, index: int) -> list[KvFound] | str:
+def _run_step(key_table: KvBook, step: KvStep, index: int) -> list[KvStepResult] | str:
     """Runs a step on one key. Returns its result rows, which include the value only for reads, or an error message.
 
     A modified key gets the new `index`, whereas `step.index` is the index that a conditional verb expects.
@@ -129,9 +129,9 @@ def _run_step(key_table: KvBook, step: KvStep, index: int) -> list[KvFound] | st
     elif verb in ("get", "get-or-empty"):
         if row is None and verb == "get":
             return f"key {key!r} does not exist"
-        return [KvFound(key, row or EMPTY_ROW)]
+        return [KvStepResult(key, row or EMPTY_ROW)]
     elif verb != "check-index":
         return f"verb {verb!r} is unknown"
     if row is None:
         return []
-    return [KvFound(key, KvRow(None, row.flags, row.create_index, row.modify_index))]
+    return [KvStepResult(key, KvRow(None, row.flags, row.create_index, row.modify_index))]

@@ -77,12 +77,12 @@ class KeyChanges:
         """
         registry = self.registry
         for prefix in rerouted_space_prefixes(registry.kv, since_seq):
-            registry.counter += 1
+            registry.epoch_counter += 1
             # This bulk operation ends no snapshot and rolls nothing back. It only assigns the epoch.
             fence = BulkEnd(
-                to=(), is_rollback=False, prefix=prefix, fence=registry.counter, **self.catalogue.next_bulk_fields()
+                to=(), is_rollback=False, prefix=prefix, fence=registry.epoch_counter, **self.catalogue.next_bulk_fields()
             )
-            registry.add_bulk(fence)
+            registry.add_bulk_operation(fence)
 
     def restore(self, covered_keys: CoveredKeys, reason: str | None) -> Iterator[None]:
         """Restores the keys that an update covers. This ignores the capacity limits, so that it cannot fail."""

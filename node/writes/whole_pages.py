@@ -12,7 +12,7 @@ from typing import Final
 
 import numpy as np
 
-from lastgood_server.node.pages.heap import U32, Heap
+from lastgood_server.node.pages.heap import U32Array, Heap
 from lastgood_server.node.pages.page_table import Leaf
 from lastgood_server.node.state.space import SpaceState
 from lastgood_server.node.undo.record import PAGE
@@ -26,7 +26,7 @@ invariant(
 )
 
 
-def read_before_image(heap: Heap, slots: U32, nbytes: int) -> tuple[bytes, int]:
+def read_before_image(heap: Heap, slots: U32Array, nbytes: int) -> tuple[bytes, int]:
     """Returns the first `nbytes` of the pages in `slots`, and the number of zeros omitted for trailing absent pages.
 
     The caller must have verified the checksums of the pages.

@@ -169,7 +169,7 @@ class RandomLog:
         for outcome in replay.apply(*operations):
             if undo := getattr(outcome, "undo", None):
                 self.undos.append(f"@{undo}")
-        self.moments.append((self.registry.counter, replay.now_ms))
+        self.moments.append((self.registry.epoch_counter, replay.now_ms))
         if rng.random() < self.audit_chance:
             replay.apply(ops.Audit())
 
@@ -194,10 +194,10 @@ class RandomLog:
             self.maybe(self.rng.randint(1, known) if known else None) or self.rng.choice(AUTHORS), self.key()
         )
 
-    def key(self) -> ops.Key | ops.Seat | None:
+    def key(self) -> ops.Key | ops.SessionRequestId | None:
         number = self.replay.index + self.rng.randrange(40)
         idents = (ops.Key(f"k{number}", bytes(16)), ops.Key(f"{FLEET_STEP}{number}-1", bytes(16)))
-        return self.maybe(self.rng.choice((*idents, ops.Seat(1, number, max(0, self.replay.index - 9)))))
+        return self.maybe(self.rng.choice((*idents, ops.SessionRequestId(1, number, max(0, self.replay.index - 9)))))
 
     def caller(self) -> ops.RequestId | None:
         return self.maybe(ops.WithCaller("ops", self.key())) or self.ident()
@@ -238,8 +238,8 @@ class RandomLog:
     def spaces_then(self) -> list[SpaceState]:
         """Some of the spaces that the last `BulkSnapshotOp` covers."""
         prefix, then = self.prepared
-        uids = [*self.registry.spaces.uids.values(), *(uid for _, uid, _ in self.registry.gone)]
-        spaces = [self.registry.look_up(uid) for uid in sorted(uids) if uid <= then.counter and self.maybe(True)]
+        uids = [*self.registry.spaces.uids.values(), *(uid for _, uid, _ in self.registry.deleted_spaces)]
+        spaces = [self.registry.metadata_of(uid) for uid in sorted(uids) if uid <= then.epoch_counter and self.maybe(True)]
         return [space for space in spaces if space is not None and space.lvc and space.name.startswith(prefix)]
 
     def replacement(self, space: SpaceState) -> ops.Replacement:
@@ -302,7 +302,7 @@ class RandomLog:
         return ops.DeleteSpaceOp(self.name(), self.caller())
 
     def restore(self) -> ops.LogOperation:
-        _, uid, name = self.rng.choice(self.registry.gone or [(0, 1, self.name())])
+        _, uid, name = self.rng.choice(self.registry.deleted_spaces or [(0, 1, self.name())])
         return ops.RestoreSpaceOp(name, self.caller(), self.maybe(uid))
 
     def snapshots(self) -> ops.LogOperation:
@@ -341,7 +341,7 @@ class RandomLog:
 
     def recall(self) -> ops.LogOperation:
         recalled = [
-            ops.RecalledState(
+            ops.RollbackTargetState(
                 space.uid, space.lvc, self.rng.randint(1, space.lvc), self.rng.randrange(200), self.writes()
             )
             for space in self.spaces_then()
@@ -466,7 +466,7 @@ class RandomLog:
 
     def write_in_random_session(self) -> ops.LogOperation:
         index = self.replay.index
-        request_id = ops.Seat(self.rng.choice(SESSION_IDS), index + self.rng.randrange(5), max(0, index - 9))
+        request_id = ops.SessionRequestId(self.rng.choice(SESSION_IDS), index + self.rng.randrange(5), max(0, index - 9))
         return ops.Tx(self.name(), self.writes(), request_id)
 
     # ------------------------------------------------------------ operations of level 7

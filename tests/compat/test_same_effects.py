@@ -33,7 +33,7 @@ def recall_that_drops_a_snapshot() -> Replay:
     for _ in range(2):
         replay.apply(ops.BulkSnapshotOp("", 1))
         replay.apply(ops.DeleteSpaceOp("a"), ops.RestoreSpaceOp("a"))
-    replay.apply(ops.RecallSpacesOp(3, [ops.RecalledState(1, 2, 1, 3, [(0, memoryview(b"old"))])]), ops.Audit())
+    replay.apply(ops.RecallSpacesOp(3, [ops.RollbackTargetState(1, 2, 1, 3, [(0, memoryview(b"old"))])]), ops.Audit())
     return replay
 
 

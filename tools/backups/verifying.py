@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from contextlib import aclosing
 
 from lastgood_server.node.pages.digest import page_digests
-from lastgood_server.node.pages.heap import runs_of
+from lastgood_server.node.pages.heap import consecutive_ranges
 from lastgood_server.tools.backups.digest_tables import stored_rows, stream_base_of
 from lastgood_server.tools.backups.documents import Backup
 from lastgood_server.tools.backups.parts import open_parts
@@ -46,7 +46,7 @@ async def verify_standalone_backup(
             if isinstance(item, StateEnd):
                 continue
             number, pages = next(expected_frames, (None, None))
-            if pages is None or number != item.frame.number or runs_of(pages) != item.frame.runs:
+            if pages is None or number != item.frame.number or consecutive_ranges(pages) != item.frame.runs:
                 raise DamagedStream(
                     f"frame {item.frame.number} of {backup.id} does not contain the expected changed pages"
                 )

@@ -17,7 +17,7 @@ import lastgood
 from lastgood.api.operation import TX_BYTES_MAX
 from lastgood.connection.calls import none_if_not_found
 from lastgood.files import import_new, stream_snapshot_chunks
-from lastgood.files.hidden_spaces import held_snapshot
+from lastgood.files.hidden_spaces import retained_snapshot
 from lastgood.files.local_files import prepare_for_replacement
 from lastgood.space import READ_BYTES_MAX
 from lastgood_server.tools.cli.argument_types import MOMENT, NON_NEGATIVE, SNAPSHOT, SPACE, SPACE_AT, with_moment
@@ -142,7 +142,7 @@ async def _read_chunks(
         if len(chunk) < READ_BYTES_MAX:  # this single request reached the end of the space
             yield chunk
             return
-    async with held_snapshot(handle, ref) as (snapshot, hidden_copy):
+    async with retained_snapshot(handle, ref) as (snapshot, hidden_copy):
         if offset > snapshot.size:
             raise lastgood.RangeNotSatisfiable(
                 f"offset {offset} lies outside the {snapshot.size} bytes of {handle.name}"
@@ -219,7 +219,7 @@ def export(client: Client, source: tuple[str, str | None], file: Path) -> None:
 
 async def _export_to_stdout(handle: lastgood.Space, moment: str | None) -> lastgood.Exported:
     async with (
-        held_snapshot(handle, moment) as (snapshot, hidden_copy),
+        retained_snapshot(handle, moment) as (snapshot, hidden_copy),
         contextlib.aclosing(stream_snapshot_chunks(hidden_copy)) as chunks,
     ):
         async for chunk in chunks:

@@ -9,7 +9,7 @@ import click
 
 from lastgood_server.cluster import identity as identities
 from lastgood_server.cluster.config import ConfigError, NodeConfig
-from lastgood_server.cluster.storage.directory_lock import DataLock, FolderBusy
+from lastgood_server.cluster.storage.directory_lock import DirectoryLock, FolderBusy
 from lastgood_server.cluster.storage.startup_errors import FolderDamaged
 from lastgood_server.cluster.system import real_system
 from lastgood_server.node.log.levels import LEVEL
@@ -40,7 +40,7 @@ def recover(directory: Path, cluster_id: str | None, yes: bool, as_json: bool) -
         )
     new_id = cluster_id or f"recovered-{secrets.token_hex(4)}"
     try:
-        lock = DataLock.take(directory)
+        lock = DirectoryLock.take(directory)
     except FolderBusy as error:
         raise Failure(f"{error}: stop the node first") from None
     try:

@@ -31,7 +31,7 @@ from lastgood_server.node.log.commands import (
     configuration_of,
     decode_command,
     encode_command,
-    level_of,
+    required_build_of,
 )
 from lastgood_server.node.log.levels import UPDATE_HOLDERS, Build
 from lastgood_server.node.log.members import Configuration
@@ -111,7 +111,7 @@ def _read_cluster_state(storage: NodeStorage) -> tuple[str, Configuration, int]:
     level = storage.machine.registry.level
     previous_command = b""
     for command in _read_commands(storage.journal):
-        if (level_change := level_of(command)) is not None:
+        if (level_change := required_build_of(command)) is not None:
             level = max(level, level_change.level)
         change = configuration_of(command)
         if change is not None and (configuration is None or change.configuration.number > configuration.number):

@@ -286,7 +286,7 @@ def _edit_and_save(client: Client, space: str, file: Path, original: HttpRespons
 
 def _normalize_json(body: bytes) -> str:
     """Returns a form of the JSON that is independent of whitespace and string escapes. Raises ValueError."""
-    return repr(json.loads(body, parse_float=exact.number_of))
+    return repr(json.loads(body, parse_float=exact.parse_number))
 
 
 @state.command("diff", epilog="\b\nExample:\n  lastgood state diff room-17 @v2")

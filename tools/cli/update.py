@@ -17,7 +17,7 @@ from msgspec.structs import asdict
 import lastgood
 from lastgood.moments import time_text
 from lastgood.names import is_space_name
-from lastgood.routes.key_layout import ROUTES
+from lastgood.routes.key_layout import ROUTES_PREFIX
 from lastgood_server.tools.cli.argument_types import LABEL, LVC_MAX, SPACE, Duration, Integer
 from lastgood_server.tools.cli.client import Client, client_options, retry_while_guarded
 from lastgood_server.tools.cli.output import Output, format_count, format_local_time, format_moment, shell_quote
@@ -294,7 +294,7 @@ def _undo_commands(update: lastgood.Update) -> list[str]:
 def _release_service(update: lastgood.Update) -> str | None:
     """Returns the service that this update releases, or None if it is not part of a release."""
     key_prefix = update.keys or ""
-    if update.holder and key_prefix.startswith(ROUTES):
+    if update.holder and key_prefix.startswith(ROUTES_PREFIX):
         return key_prefix.split("/")[1]
     return None
 

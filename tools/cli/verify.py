@@ -10,7 +10,7 @@ from typing import Any, Final
 
 import click
 
-from lastgood_server.cluster.storage.directory_lock import DataLock, FolderBusy
+from lastgood_server.cluster.storage.directory_lock import DirectoryLock, FolderBusy
 from lastgood_server.cluster.telemetry.logs import format_error_for_user
 from lastgood_server.node.archive.offline import verify_archive
 from lastgood_server.node.checkpoint.verify import VerifyReport
@@ -92,7 +92,7 @@ def _find_data_directories(directory: Path) -> list[Path]:
 def _verify_stopped_node(data_directory: Path) -> VerifyReport:
     """Checks a data directory. Holds its lock, so that no node starts meanwhile. Raises Failure if one is running."""
     try:
-        lock = DataLock.take(data_directory)
+        lock = DirectoryLock.take(data_directory)
     except FolderBusy as error:
         raise Failure(f"{error}: stop the node first, or verify it while it runs with --endpoints") from None
     except OSError as error:

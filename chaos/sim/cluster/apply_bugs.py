@@ -23,7 +23,7 @@ from lastgood_server.chaos.sim.cluster.scenario import COMPACTS_LOG, KEEPS_LOG, 
 from lastgood_server.chaos.sim.cluster.watch import Watch
 from lastgood_server.chaos.sim.cluster.world import World
 from lastgood_server.cluster.answer import Answer
-from lastgood_server.cluster.storage.halt_file import HALTED, UNAPPLIABLE
+from lastgood_server.cluster.storage.halt_file import HALT_FILE, FAILED_ENTRY_PATTERN
 from lastgood_server.node.apply.applier import Applier
 from lastgood_server.node.rollback.revert import Reverter
 from lastgood_server.wal.disk import install_file
@@ -105,7 +105,7 @@ class ApplyBugRun(Watch):
         node.excused = True  # A halt is not automatically a violation; `halted` decides that.
 
     def halted(self, node: SimNode, error: BaseException) -> None:
-        index_match = UNAPPLIABLE.search(str(error))
+        index_match = FAILED_ENTRY_PATTERN.search(str(error))
         if index_match is None or f"KeyError: '{POISON_SPACE}'" not in str(error):
             self._world.bad("10 halt", f"{node.name}: {error!r}")
             return
@@ -116,7 +116,7 @@ class ApplyBugRun(Watch):
             self._world.bad("a new node serves", str(error))
         if self._rng.random() < 0.9:  # A real node does not sync the halt file, so it is sometimes lost.
             node.disk.on_effect = node.disk.before_sync = None
-            install_file(node.disk, f"/data/{HALTED}", str(error).encode())
+            install_file(node.disk, f"/data/{HALT_FILE}", str(error).encode())
 
     def down(self, node: SimNode, reason: str) -> None:
         self._world.after(self._rng.choice([0.1, 0.5, 2.0]), node.start)

@@ -114,7 +114,7 @@ def space_sum(space: SpaceState, hasher: Look) -> int | None:
         space.uid, space.name, space.lvc, space.epoch, space.size, space.pages, space.log_seq, space.snapshot_seq,
         space.snapshot_lvc, tuple(space.context()), window.first_lvc, len(window), window.bytes,
         space.interval_due_ms, sorted(window.retained),
-        space.seen, space.taken, space.gone, space.away, space.before, space.last_change(),
+        space.seen, space.taken, space.gone, space.deleted_periods, space.previous_settings, space.last_change(),
         space.update, space.state, snapshots,
     )  # fmt: skip
     data_checksum = hasher.sum_of(space.table.leaves)
@@ -124,7 +124,7 @@ def space_sum(space: SpaceState, hasher: Look) -> int | None:
 def space_mark(space: SpaceState) -> Facts:
     """Returns metadata that is cheap to collect and changes whenever the space's data changes."""
     return (
-        space.lvc, space.epoch, space.snapshot_seq, len(space.snapshots), space.pinned, space.interval_due_ms,
+        space.lvc, space.epoch, space.snapshot_seq, len(space.snapshots), space.pinned_snapshot_count, space.interval_due_ms,
         space.update, space.seen, space.gone,
         space.window.first_lvc, sum([len(snapshot.pins) for snapshot in space.snapshots.values()]),
     )  # fmt: skip
@@ -145,12 +145,12 @@ def common_facts(machine: StateMachine) -> Facts:
         (name, stage.nbytes, len(stage.parts), stage.due_ms) for name, stage in registry.stages.stages.items()
     )
     return (
-        registry.required_build, registry.now_ms, registry.counter, registry.undo_book.meta, registry.purged_ms,
+        registry.required_build, registry.now_ms, registry.epoch_counter, registry.undo_index.meta, registry.purged_ms,
         registry.has_atomic_saves,
         events.seq, len(events.snapshot_ring), len(events.other_ring),
         len(idempotency.keys), idempotency.session_seq, tuple(sorted(sessions)), tuple(sorted(stages)),
         len(registry.by_name),
         bulk.seq, len(bulk.operations), bulk.materialized_count(bulk.taken), tuple(map(astuple, bulk.pending)),
-        len(registry.gone),
+        len(registry.deleted_spaces),
         updates.seq, tuple(updates.open.values()), tuple(sorted(updates.ended)), updates.open_spaces,
     )  # fmt: skip

@@ -17,7 +17,7 @@ from lastgood_server.node.archive import run_copy, run_lookup
 from lastgood_server.node.archive.records import AUTHOR, RecordCollector, Records
 from lastgood_server.node.archive.retention_tiers import SpaceLifecycle, ThinningBatch
 from lastgood_server.node.archive.run_lookup import VersionBounds
-from lastgood_server.node.archive.runs import ArchiveProgress, Runs
+from lastgood_server.node.archive.runs import ArchiveProgress, ChangesDatabase
 from lastgood_server.wal.undo_log import UndoLog
 
 NO_FAULTS: Final = {"mend": 1.0}  # only heals the network
@@ -55,7 +55,7 @@ def unknown_unchanged(patches: Patches) -> None:
 @planted("archive", NO_FAULTS, nodes=1, sizes=SHORT_HISTORY)
 def next_author(patches: Patches) -> None:
     """A change is attributed to the author of the next change."""
-    collect = RecordCollector.of
+    collect = RecordCollector.records_between
 
     def collect_with_shifted_authors(self: RecordCollector, first_uid: int, last_uid: int) -> Records:
         records = collect(self, first_uid, last_uid)
@@ -69,41 +69,41 @@ def next_author(patches: Patches) -> None:
 @planted("archive", NO_FAULTS, nodes=1, sizes={**FULL_ARCHIVE, "span_ms": SPANS_MS[1]})
 def dead_rooms_stay(patches: Patches) -> None:
     """A full archive retains the history of deleted spaces, and evicts that of existing ones."""
-    select_quiet_spaces = Runs._select_quiet_spaces
-    thin = Runs.thin
+    select_quiet_spaces = ChangesDatabase._select_quiet_spaces
+    thin = ChangesDatabase.thin
 
-    def thin_only_existing(self: Runs, batch: ThinningBatch, fates: Mapping[int, SpaceLifecycle], now_ms: int) -> int:
+    def thin_only_existing(self: ChangesDatabase, batch: ThinningBatch, fates: Mapping[int, SpaceLifecycle], now_ms: int) -> int:
         with Patches() as temporary_patches:
             deleted_uids = [uid for uid, lifecycle in fates.items() if lifecycle is SpaceLifecycle.DELETED]
             temporary_patches.set(
-                Runs, "_select_quiet_spaces", lambda _, uids, rule: select_quiet_spaces(self, deleted_uids, rule)
+                ChangesDatabase, "_select_quiet_spaces", lambda _, uids, rule: select_quiet_spaces(self, deleted_uids, rule)
             )
             return thin(self, batch, dict.fromkeys(fates, SpaceLifecycle.EXISTING), now_ms)
 
-    patches.set(Runs, "thin", thin_only_existing)
+    patches.set(ChangesDatabase, "thin", thin_only_existing)
 
 
 @planted("archive", KILLS, nodes=1, sizes=SHORT_HISTORY)
 def period_unsynced(patches: Patches) -> None:
     """The undo log drops segments before their changes are durable in the archive."""
-    record = Runs.record
+    record = ChangesDatabase.record
 
-    def record_without_commit(self: Runs, recorded: ArchiveProgress) -> None:
+    def record_without_commit(self: ChangesDatabase, recorded: ArchiveProgress) -> None:
         with Patches() as temporary_patches:
-            temporary_patches.set(Runs, "commit", lambda _: None)
+            temporary_patches.set(ChangesDatabase, "commit", lambda _: None)
             record(self, recorded)
 
-    patches.set(Runs, "record", record_without_commit)
+    patches.set(ChangesDatabase, "record", record_without_commit)
 
 
 @planted("archive", KILLS, nodes=1, sizes=SHORT_HISTORY)
 def hold_forgotten(patches: Patches) -> None:
     """After a start, the undo log does not keep the segments that the archive has yet to read."""
-    follow = UndoLog.follow
+    follow = UndoLog.open_cursor
     patches.set(UndoLog, "follow", lambda self, position: follow(self, position or self.tail))
 
 
 @planted("archive", LAGGARDS, sizes={**SHORT_HISTORY, **SHORT})
 def gaps_stay_empty(patches: Patches) -> None:
     """Members send no history to fill the gaps in another member's archive."""
-    patches.set(run_copy, "parcel_for", lambda *args, **kwargs: run_copy.Parcel([], []))
+    patches.set(run_copy, "parcel_for", lambda *args, **kwargs: run_copy.RunBatch([], []))

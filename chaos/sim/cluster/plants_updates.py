@@ -21,7 +21,7 @@ from lastgood_server.node.log.results import OPEN, Refusal, UpdateInfo
 from lastgood_server.node.machine import StateMachine
 from lastgood_server.node.rollback.revert import Reverter
 from lastgood_server.node.state.space import SnapshotState, SpaceState
-from lastgood_server.node.tables.updates import UpdateBook
+from lastgood_server.node.tables.updates import UpdateTable
 
 GRACE_MS = 40
 
@@ -30,24 +30,24 @@ GRACE_MS = 40
 def own_deadline(patches: Patches) -> None:
     """Deadlines of updates follow each node's own clock."""
     apply = StateMachine.apply
-    due = UpdateBook.due
+    due = UpdateTable.due
 
     def apply_with_local_delay(self: StateMachine, index: int, term: int, raw: Any) -> Any:
         self.registry.updates.__dict__["late_ms"] = int(self._monotonic_ms()) % 50
         return apply(self, index, term, raw)
 
-    def due_after_local_delay(self: UpdateBook, now_ms: int) -> Iterator[UpdateInfo]:
+    def due_after_local_delay(self: UpdateTable, now_ms: int) -> Iterator[UpdateInfo]:
         return due(self, now_ms - self.__dict__.get("late_ms", 0))
 
     patches.set(StateMachine, "apply", apply_with_local_delay)
-    patches.set(UpdateBook, "due", due_after_local_delay)
+    patches.set(UpdateTable, "due", due_after_local_delay)
 
 
 @planted("updates", sizes=UPDATES)
 def late_confirm(patches: Patches) -> None:
     """An update may still be confirmed shortly after its deadline."""
-    due = UpdateBook.due
-    patches.set(UpdateBook, "due", lambda self, now_ms: due(self, now_ms - GRACE_MS))
+    due = UpdateTable.due
+    patches.set(UpdateTable, "due", lambda self, now_ms: due(self, now_ms - GRACE_MS))
 
 
 @planted("updates", sizes=UPDATES)
@@ -69,12 +69,12 @@ def half_group(patches: Patches) -> None:
 @planted("updates", CRASHES, sizes=UPDATES)
 def update_forgotten(patches: Patches) -> None:
     """Recovery forgets open updates."""
-    restore = UpdateBook.restore
+    restore = UpdateTable.restore
 
-    def restore_only_ended(self: UpdateBook, infos: Iterable[UpdateInfo], seq: int, chain: bytes) -> None:
+    def restore_only_ended(self: UpdateTable, infos: Iterable[UpdateInfo], seq: int, chain: bytes) -> None:
         restore(self, [info for info in infos if info.state != OPEN], seq, chain)
 
-    patches.set(UpdateBook, "restore", restore_only_ended)
+    patches.set(UpdateTable, "restore", restore_only_ended)
 
 
 @planted("updates", sizes=UPDATES)
@@ -126,10 +126,10 @@ def opened_twice(patches: Patches) -> None:
 @planted("updates", CRASHES, sizes=UPDATES)
 def end_forgotten(patches: Patches) -> None:
     """Checkpoints do not record that an update has ended."""
-    end = UpdateBook.end
+    end = UpdateTable.end
 
-    def end_without_marking_changed(self: UpdateBook, info: UpdateInfo) -> None:
+    def end_without_marking_changed(self: UpdateTable, info: UpdateInfo) -> None:
         end(self, info)
         self.table.changed.discard(info.id)
 
-    patches.set(UpdateBook, "end", end_without_marking_changed)
+    patches.set(UpdateTable, "end", end_without_marking_changed)

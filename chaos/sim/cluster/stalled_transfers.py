@@ -198,7 +198,7 @@ class StalledTransferRun:
             checkpoint = transfers._source._last_checkpoint.checkpoint()
             return (
                 checkpoint is not None
-                or bool(node.storage.stored.undo.held_segments)
+                or bool(node.storage.stored.undo.pinned_segments)
                 or transfers._journal_retained_from is not None
             )
 

@@ -14,7 +14,7 @@ from zlib import crc32
 
 import msgspec
 
-from lastgood_server.node.checkpoint.store import CheckpointDiskFull, Writer
+from lastgood_server.node.checkpoint.store import CheckpointDiskFull, ChangeSource
 from lastgood_server.wal.checks import Corrupt, FailStop
 from lastgood_server.wal.disk import Disk, File, is_disk_full
 
@@ -92,7 +92,7 @@ class SimCheckpointStore:
     def used_bytes(self) -> int:
         return sum(file.size() for file in self._image_files) + PAGE_BYTES
 
-    def write(self, writer: Writer) -> None:
+    def write(self, writer: ChangeSource) -> None:
         """Commits the (table, rows) pairs from `writer` atomically and durably.
 
         Raises CheckpointDiskFull or FailStop.
@@ -154,7 +154,7 @@ class SimCheckpointStore:
                 batch_bytes += len(row_key) + len(value)
         return batch
 
-    def rewrite_file(self, writer: Writer) -> None:
+    def rewrite_file(self, writer: ChangeSource) -> None:
         """Replaces the entire content with the rows from `writer`. Raises CheckpointDiskFull or FailStop."""
         self.write(lambda: [*((name, None) for name in self._tables), *writer()])
 

@@ -22,7 +22,7 @@ MakeSlices = Callable[[], Iterator[Any]]
 OnResult = Callable[[Any, Reply], None]
 
 
-class Slicer:
+class LongReadScheduler:
     """Schedules long reads. Each is an iterator that yields None after every slice, and finally its result.
 
     Event loop only.
@@ -68,12 +68,12 @@ class Slicer:
                     raise unhandled_errors.pop()  # the barrier replies with the error, or calls again after a repair
                 self._spawn(self._run_slices(make_slices, on_result, reply))
 
-            self._barrier.guard(raise_once_then_retry, reply)
+            self._barrier.run_handling_errors(raise_once_then_retry, reply)
         else:
             if self._replica.state_invalid:  # the state was lost meanwhile, so an empty result may be wrong
                 reply(self._barrier.unreadable_error())
             else:
-                self._barrier.guard(lambda: on_result(outcome, reply), reply)
+                self._barrier.run_handling_errors(lambda: on_result(outcome, reply), reply)
 
     def _running_count(self) -> int:
         return min(self._open_count, RUNNING_MAX) or 1

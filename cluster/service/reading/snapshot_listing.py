@@ -16,8 +16,8 @@ from lastgood.api.snapshots import ListAllSnapshots, ListSnapshots, cursor_posit
 from lastgood_server.cluster.answer import Answer, Reply
 from lastgood_server.cluster.service.pace import ListingQueue
 from lastgood_server.cluster.service.reading.barrier import Barrier
-from lastgood_server.cluster.service.reading.reads import result_of
-from lastgood_server.cluster.service.responses import body_from_record, with_roots
+from lastgood_server.cluster.service.reading.reads import await_result_or_raise
+from lastgood_server.cluster.service.responses import body_from_record, build_snapshot_bodies
 from lastgood_server.node.log.results import SnapshotInfo
 from lastgood_server.node.machine import StateMachine
 
@@ -46,7 +46,7 @@ class SnapshotListings:
         self._machine = machine
 
     async def list_all_snapshots(self, args: ListAllSnapshots, reply: Reply) -> None:
-        async with self._queue.turn():
+        async with self._queue.running_slot():
             page = await self._read_page(args)
         reply(Answer(200, page))
 
@@ -69,9 +69,9 @@ class SnapshotListings:
         def read(done: Callable[[SnapshotPage], None]) -> None:
             rows, cursor = self._scan(args, page.next, limit)
             unhashed = [row.info for row in rows if row.root is None]
-            with_roots(self._machine, unhashed, lambda hashed: done(SnapshotPage(_merge(rows, hashed), cursor)))
+            build_snapshot_bodies(self._machine, unhashed, lambda hashed: done(SnapshotPage(_merge(rows, hashed), cursor)))
 
-        chunk: SnapshotPage = await result_of(lambda done: self._barrier.run(consistency, partial(read, done), done))
+        chunk: SnapshotPage = await await_result_or_raise(lambda done: self._barrier.run(consistency, partial(read, done), done))
         return chunk
 
     def _scan(self, args: ListAllSnapshots, cursor: str | None, limit: int) -> tuple[list[ListedSnapshot], str | None]:

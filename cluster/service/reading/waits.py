@@ -28,9 +28,9 @@ Waiter = asyncio.Future[Answer]
 
 
 class WatchTarget(NamedTuple):
-    """What a long poll watches: the name `text` if `exact` is set, and otherwise all names with the prefix `text`."""
+    """What a long poll watches: the name `name_or_prefix` if `exact` is set, and otherwise all names with the prefix `name_or_prefix`."""
 
-    text: str
+    name_or_prefix: str
     exact: bool
     with_values: bool = True  # whether the response includes the values of keys
 
@@ -108,7 +108,7 @@ class LongPolls:
         if target not in self._waiters:
             self._waiters[target] = {}
             if not target.exact:
-                self._prefix_lengths[len(target.text)] += 1
+                self._prefix_lengths[len(target.name_or_prefix)] += 1
         self._waiters[target][waiter] = index
 
     def _remove_waiter(self, target: WatchTarget, waiter: Waiter) -> None:
@@ -120,11 +120,11 @@ class LongPolls:
 
     def _remove_target(self, target: WatchTarget) -> dict[Waiter, int]:
         if not target.exact:
-            self._prefix_lengths[len(target.text)] -= 1
+            self._prefix_lengths[len(target.name_or_prefix)] -= 1
             self._prefix_lengths += Counter()  # removes the entries whose count is zero
         return self._waiters.pop(target)
 
-    def changed(self, names: Collection[str] | None) -> None:
+    def notify_changed(self, names: Collection[str] | None) -> None:
         """Schedules responses to the clients that watch these names. None means that anything may have changed."""
         if not self._waiters:
             return
@@ -167,7 +167,7 @@ class LongPolls:
     def end(self) -> None:
         """Responds to all waiting clients with the current state, because the node is stopping."""
         self._is_stopping = True
-        self.changed(None)
+        self.notify_changed(None)
 
 
 def _respond_once(waiter: Waiter, response: Answer) -> None:

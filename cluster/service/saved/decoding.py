@@ -11,7 +11,7 @@ from typing import Final
 import msgspec
 
 from lastgood_server.cluster.answer import ProblemError
-from lastgood_server.cluster.sandbox.process import UNAVAILABLE, Sandbox, SandboxResponse, StateRefusal
+from lastgood_server.cluster.sandbox.process import UNAVAILABLE, Sandbox, SandboxResponse, SandboxTaskError
 from lastgood_server.cluster.sandbox.states import Task, TaskBatch
 
 SHORT_TASK_BYTES_MAX: Final = 256 << 10  # a task is short if its states total at most this size
@@ -146,7 +146,7 @@ class Decoders:
 async def _send_batch(process: Sandbox, tasks: list[Task]) -> list[SandboxResponse]:
     try:
         return _decode_results(await process.do(TaskBatch(tasks)))
-    except StateRefusal as refusal:
+    except SandboxTaskError as refusal:
         if len(tasks) == 1 or refusal.code == UNAVAILABLE:
             return [SandboxResponse(refusal.code, str(refusal).encode())] * len(tasks)
     # One task terminated the process. Each is retried alone, so that the others do not fail with it.

@@ -16,7 +16,7 @@ Wait: TypeAlias = Callable[[Callable[[Any], None], Reply], object]
 """What a generator yields. It is called with `resume` and `fail`, and calls one of them once, immediately or later.
 `resume(value)` makes the `yield` return the value, and `fail(response)` makes it raise ProblemError."""
 Steps: TypeAlias = Generator[Wait, Any, T]
-Start: TypeAlias = Callable[[str, Coroutine[Any, Any, None], Reply], object]
+StartHandlerTask: TypeAlias = Callable[[str, Coroutine[Any, Any, None], Reply], object]
 """Runs the coroutine of an operation in a task, and replies with the error if it raises one."""
 
 

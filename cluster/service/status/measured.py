@@ -25,9 +25,9 @@ def measured(metrics: Metrics, op: str, reply: Reply, *, is_leader: bool) -> Rep
         is_server_error = response.status >= 500
         if not response.replayed and (is_leader or is_server_error):
             if op in SNAPSHOTS:
-                metrics.snapshot_done(seconds, ok=ok)
+                metrics.record_snapshot_latency(seconds, ok=ok)
             elif is_server_error or (ok and op in ROLLBACKS):  # a mistyped label does not count as a failed rollback
-                metrics.rollback_done(seconds, ok=ok)
+                metrics.record_rollback(seconds, ok=ok)
         reply(response)
 
     return record_and_reply

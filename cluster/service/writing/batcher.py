@@ -271,20 +271,20 @@ class EntryTimestamper:
             self.is_paused = False
             self._base_monotonic_ms = self._monotonic_ms()
 
-    def follow(self, log_ms: int) -> None:
+    def sync_to_log(self, log_ms: int) -> None:
         """Synchronizes with another leader. Called periodically with the newest timestamp in the applied log."""
         if log_ms != self._log_ms:
             self._log_ms = self._base_ms = log_ms
             self._base_monotonic_ms = self._monotonic_ms()
 
-    def catch_up(self, log_ms: int) -> None:
+    def advance_to_log(self, log_ms: int) -> None:
         """Adopts later timestamps from the previous leader's entries. Called periodically on the leader."""
-        if log_ms > self.stamp():
-            self.follow(log_ms)
-        # This is usually the node's own timestamp, which `follow` must not mistake for a new one after a leader change.
+        if log_ms > self.timestamp_ms():
+            self.sync_to_log(log_ms)
+        # This is usually the node's own timestamp, which `sync_to_log` must not mistake for a new one after a leader change.
         self._log_ms = log_ms
 
-    def stamp(self) -> int:
+    def timestamp_ms(self) -> int:
         """Returns the timestamp for a new entry. It never decreases."""
         elapsed_ms = 0 if self.is_paused else int(self._monotonic_ms() - self._base_monotonic_ms)
         self.last_ms = max(self.last_ms, self._base_ms + elapsed_ms)

@@ -27,7 +27,7 @@ from lastgood_server.cluster.service.writing.pipeline import WritePipeline
 from lastgood_server.cluster.service.writing.staging import PART_BYTES, send_parts, split_into_parts, staging_error
 from lastgood_server.cluster.threads import await_callback
 from lastgood_server.node.log import commands as ops
-from lastgood_server.node.log.commands import StagePart, drop_stage
+from lastgood_server.node.log.commands import StagePart, make_drop_stage_op
 from lastgood_server.node.log.results import Outcome, Refusal
 from lastgood_server.node.machine import StateMachine
 
@@ -159,7 +159,7 @@ class StageQueue:
         self._drop_parts(stage)
         self._start_next()
 
-    def sweep(self) -> None:
+    def expire_stages(self) -> None:
         """Refuses transactions that have waited too long, and drops orphaned parts. Runs periodically on every node."""
         now_s = _now_s()
         is_leader = self._replica.role == "leader"
@@ -218,7 +218,7 @@ class StageQueue:
     def _drop_parts(self, stage: str) -> None:
         if stage in self._machine.cluster_reader.stages and stage not in self._dropping:
             self._dropping.add(stage)
-            self._pipeline.submit(drop_stage(stage), 0, lambda outcome: self._dropping.discard(stage))
+            self._pipeline.submit(make_drop_stage_op(stage), 0, lambda outcome: self._dropping.discard(stage))
 
 
 def _now_s() -> float:

@@ -110,7 +110,7 @@ class Rebuilder:
         if origin.encoding is self.encoding:
             return fields
         if self.encoding is Kind.JSON:
-            is_exact = exact.text_of(fields) is not None
+            is_exact = exact.encode_if_lossless(fields) is not None
         else:
             fields = exact.convert_numbers(fields, lambda number: _as_float(number, origin.path))
             is_exact = self.encoding is Kind.PLAIN or pack_plain(fields, "fields", exact=True).kind is Kind.STRUCT

@@ -42,7 +42,7 @@ def fsync_directory(path: str | os.PathLike[str]) -> None:
         os.close(fd)
 
 
-def overwrite_in_place(fd: int) -> None:
+def disable_copy_on_write(fd: int) -> None:
     """Disables btrfs's copy-on-write for a new file, or for all files that are later created in a directory.
 
     Otherwise, every change needs additional disk space, and a write to a mapped page would kill the process when the

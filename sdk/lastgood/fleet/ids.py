@@ -17,7 +17,7 @@ IDS_PER_CLUSTER: Final = 10**9  # the updates of cluster `b` start at 2,000,000,
 RECOVERY_ID_JUMP: Final = 1 << 40  # each `lastgood recover` adds this to the IDs of a cluster
 UPDATE_KEYS_PREFIX: Final = "fleet/update/"
 """Prefix of the keys that record updates over several clusters, and of those that mark their parts."""
-UPDATE_MOMENT: Final = "update:"
+UPDATE_MOMENT_PREFIX: Final = "update:"
 UNDO_LABEL_PATTERN: Final = re.compile(r"(@before-rollback-)([a-z]?)([0-9]+)")
 """Matches the undo label of a rollback in one cluster: its prefix, the optional cluster name, and its number."""
 

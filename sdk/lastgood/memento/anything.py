@@ -105,14 +105,14 @@ def unpack_anything(memento: Memento, kind: Any = None) -> Any:
         raise DamagedMemento(f"{memento.schema}: the payload can't be read: {error}") from error
 
 
-def exact_state(memento: Memento) -> Any:
+def decode_exact_state(memento: Memento) -> Any:
     """Decodes a memento of a GENERIC_DECODERS kind as plain data, in which each number has its exact value."""
     return (
         exact.decode(memento.payload) if memento.kind is Kind.JSON else GENERIC_DECODERS[memento.kind](memento.payload)
     )
 
 
-def pack_text(json: bytes) -> Memento:
+def pack_json_text(json: bytes) -> Memento:
     """Wraps JSON text, which the caller has validated, in a memento without re-encoding it."""
     return Memento(kind=Kind.JSON, schema=VALUE_SCHEMA, version=1, fingerprint=NO_SCHEMA, payload=json)
 
@@ -122,17 +122,17 @@ def is_plain_value(memento: Memento) -> bool:
     return memento.schema == VALUE_SCHEMA and memento.fingerprint == NO_SCHEMA
 
 
-def with_state(memento: Memento, state: Any) -> Memento:
+def repack_with_schema(memento: Memento, state: Any) -> Memento:
     """Packs a new state with the schema and version of `memento`, so that the program that saved it can still read it.
 
-    `state` has the form that `exact_state` returns. Raises Unsavable.
+    `state` has the form that `decode_exact_state` returns. Raises Unsavable.
     """
     depth, numbers = exact.depth_and_numbers(state)
     if is_plain_value(memento) and depth <= DEPTH_MAX:
         long_number = next(filter(exact.exceeds_float_precision, numbers), None)
         prefers_json = memento.kind is Kind.JSON or long_number is not None
-        if prefers_json and (text := exact.text_of(state)) is not None:
-            return pack_text(text)
+        if prefers_json and (text := exact.encode_if_lossless(state)) is not None:
+            return pack_json_text(text)
         if memento.kind is Kind.JSON and long_number is not None:
             raise Unsavable(f"the state would contain a type that JSON lacks, so {long_number!r:.80} would be rounded")
     has_schema = memento.fingerprint != NO_SCHEMA or memento.schema == ARRAY_SCHEMA

@@ -50,7 +50,7 @@ NUMBER_TYPES: Final = (int, float, Number)  # the types of numbers, without `boo
 _CONTAINER_TYPES: Final = frozenset({dict, list, tuple, set, frozenset})
 
 
-def number_of(text: str) -> float:
+def parse_number(text: str) -> float:
     """Parses a number with a fraction or an exponent."""
     nearest_float = float(text)
     if repr(nearest_float) == text and "e" not in text:
@@ -81,14 +81,14 @@ def as_raw(value: Any) -> msgspec.Raw:
 
 def decoder(target_type: type[T]) -> Callable[[bytes], T]:
     """Returns a function that decodes JSON as `target_type`. Numbers are exact wherever that type declares `Any`."""
-    return msgspec.json.Decoder(target_type, float_hook=number_of).decode
+    return msgspec.json.Decoder(target_type, float_hook=parse_number).decode
 
 
-decode: Final = msgspec.json.Decoder(float_hook=number_of).decode
+decode: Final = msgspec.json.Decoder(float_hook=parse_number).decode
 encode: Final = msgspec.json.Encoder(enc_hook=as_raw).encode
 
 
-def text_of(value: Any) -> bytes | None:
+def encode_if_lossless(value: Any) -> bytes | None:
     """Returns the JSON text of a value, or None if decoding that text would give a different value."""
     try:
         text = encode(value)

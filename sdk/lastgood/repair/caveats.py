@@ -7,7 +7,7 @@ from typing import Final
 
 from lastgood.repair.deleted import DELETED_RETENTION
 from lastgood.repair.saved import SavedState
-from lastgood.states.migration_count import CROSSING_ADVICE, counts_differ, migration_count_of
+from lastgood.states.migration_count import CROSSING_ADVICE, migration_counts_differ, migration_count_of
 
 NAMES_MAX: Final = 3
 
@@ -24,7 +24,7 @@ class Caveats:
 
     def record_migration(self, name: str, *states: SavedState | None) -> None:
         """Records whether the states that a change combines have been through different numbers of migration steps."""
-        if counts_differ(*(migration_count_of(state.value) for state in states if state is not None)):
+        if migration_counts_differ(*(migration_count_of(state.value) for state in states if state is not None)):
             self.across_migration.add(name)
 
     def warnings(self, skipped: set[str]) -> list[str]:

@@ -27,7 +27,7 @@ from lastgood.repair.outcome import RepairFailed
 from lastgood.repair.protocols import RepairClient, RepairHandle
 from lastgood.requests import PutSpace
 
-PREFIX: Final = "repair."
+SPACE_PREFIX: Final = "repair."
 NAME_CHARS_MAX: Final = 100
 HEADER: Final = b'{"lastgood":"repair","format":1}\n'
 PIECE_BYTES: Final = 1 << 20  # the size of one read or append; a single line may be longer
@@ -150,7 +150,7 @@ class RepairRecord:
 
     def __init__(self, store: RepairClient, name: str) -> None:
         self._store = store
-        self._space_name = PREFIX + name
+        self._space_name = SPACE_PREFIX + name
         self._space: RepairHandle | None = None
         self._size = 0
         self._lvc = 0

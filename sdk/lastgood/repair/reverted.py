@@ -17,7 +17,7 @@ from lastgood.repair.outcome import Leave
 from lastgood.repair.protocols import RepairHandle
 from lastgood.repair.saved import SavedState
 from lastgood.repair.versions import find_rollback_targets, first_save_per_client
-from lastgood.states.differences import changes
+from lastgood.states.differences import diff_fields
 from lastgood.states.fields import ABSENT
 
 # The save that overwrites a repair usually makes a change of its own. A number therefore counts as reverted if its
@@ -91,7 +91,7 @@ class RepairedFields:
         self._repair_changes = self._changes_from_old(new)
 
     def _changes_from_old(self, state: Any) -> dict[str, FieldChange]:
-        field_changes, _ = changes(self._old, state, sys.maxsize - 1)
+        field_changes, _ = diff_fields(self._old, state, sys.maxsize - 1)
         return {change.item_path or change.path: change for change in field_changes}
 
     def describe(self, state: Any) -> str:

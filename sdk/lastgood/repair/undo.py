@@ -14,14 +14,14 @@ from decimal import Context, Decimal, Inexact
 from math import isfinite
 from typing import Any, Final, NamedTuple
 
-from lastgood.memento.exact import NUMBER_TYPES, number_of, to_decimal
+from lastgood.memento.exact import NUMBER_TYPES, parse_number, to_decimal
 from lastgood.memento.frame import Memento
 from lastgood.repair import positions
 from lastgood.repair.outcome import Leave
 from lastgood.repair.positions import Path as Path
 from lastgood.repair.saved import SavedState
 from lastgood.states.fields import ABSENT, is_same, key_as_text
-from lastgood.states.items import OldIndexes, match
+from lastgood.states.items import OldIndexes, match_list_items
 
 _EXACT_ARITHMETIC: Final = Context(prec=10_000, traps=[Inexact])
 
@@ -107,7 +107,7 @@ def _undo_counter(old: Any, new: Any, now: Any, path: Path) -> Any:
     except Inexact:
         raise FieldChanged(path, ", and the sum has too many digits") from None
     if isfinite(total):
-        return number_of(str(total) if total.as_tuple().exponent else f"{total}.0")
+        return parse_number(str(total) if total.as_tuple().exponent else f"{total}.0")
     if total.is_finite():
         raise FieldChanged(path, ", and the sum is too large for a float")
     return float(total)
@@ -117,7 +117,7 @@ def _undo_list(
     old: Sequence[Any], new: Sequence[Any], now: Sequence[Any], counter_paths: Sequence[Path], path: Path
 ) -> list[Any]:
     """Removes the items that the repair added, brings back those that it removed, and undoes its changes of others."""
-    if len(old) == len(new) == len(now) and match(new, old) is None:
+    if len(old) == len(new) == len(now) and match_list_items(new, old) is None:
         return _undo_by_position(old, new, now, counter_paths, path)
     current_items = [_Item(None, value) for value in now]
     old_indexes = _find_indexes(new, old)
@@ -156,7 +156,7 @@ def _restore_order(items: list[_Item], repaired_order: list[int], path: Path) ->
 def _reinsert_removed(items: list[_Item], old: Sequence[Any], removed_indexes: list[int], path: Path) -> None:
     """Inserts each item that the repair has removed after the items that preceded it in `old`."""
     newer_values = [item.value for item in items if item.old_index is None]
-    matching = match([old[index] for index in removed_indexes], newer_values)
+    matching = match_list_items([old[index] for index in removed_indexes], newer_values)
     if matching is not None and matching.is_by_id and any(index is not None for index in matching.old_indexes):
         raise FieldChanged(path, ": an item that it removed is back")
     for old_index in removed_indexes:
@@ -188,7 +188,7 @@ def _find_indexes(new: Sequence[Any], other: Sequence[Any]) -> OldIndexes:
 
     If no field identifies the items, only equal ones are found.
     """
-    if (matching := match(new, other)) is not None:
+    if (matching := match_list_items(new, other)) is not None:
         return matching.old_indexes
     unmatched_indexes: dict[str, list[int]] = {}
     for index in reversed(range(len(other))):

@@ -21,7 +21,7 @@ from lastgood.process.blocking import Blocking, Worker, attribute, blocking
 from lastgood.process.forks import FORKED, release_on_fork
 from lastgood.requests import GetEvents, GetRoute, KeyStep
 from lastgood.routes.changes import TakenBack, apply_route_change, take_back
-from lastgood.routes.key_layout import ROUTES, service_prefix
+from lastgood.routes.key_layout import ROUTES_PREFIX, service_prefix
 from lastgood.routes.rules import BadRules, Choice, Name, Router, Rules
 from lastgood.routes.state import RouteDraft, RouteState, check_share, check_version, route_states
 from lastgood.space import Space, SyncSpace
@@ -145,7 +145,7 @@ class Routes:
 
     async def list(self) -> list[RouteState]:
         """Lists the routes of all services, in order of their names."""
-        return [*route_states(await self._store.kv.list(ROUTES))]
+        return [*route_states(await self._store.kv.list(ROUTES_PREFIX))]
 
     async def delete(self, service: str) -> None:
         """Deletes a route. Raises NotFound, and UpdateInProgress during a release."""

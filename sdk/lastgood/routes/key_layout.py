@@ -15,7 +15,7 @@ from __future__ import annotations
 import re
 from typing import Final, NamedTuple
 
-ROUTES: Final = "route/"
+ROUTES_PREFIX: Final = "route/"
 _KEY: Final = re.compile(r"route/([^/]*)/(?:(current|spaces|release)|([^/]*)/(rules))\Z")
 
 
@@ -28,23 +28,23 @@ class RouteKey(NamedTuple):
 
 
 def service_prefix(service: str) -> str:
-    return f"{ROUTES}{service}/"
+    return f"{ROUTES_PREFIX}{service}/"
 
 
 def current_key(service: str) -> str:
-    return f"{ROUTES}{service}/current"
+    return f"{ROUTES_PREFIX}{service}/current"
 
 
 def spaces_key(service: str) -> str:
-    return f"{ROUTES}{service}/spaces"
+    return f"{ROUTES_PREFIX}{service}/spaces"
 
 
 def release_key(service: str) -> str:
-    return f"{ROUTES}{service}/release"
+    return f"{ROUTES_PREFIX}{service}/release"
 
 
 def rules_key(service: str, version: str) -> str:
-    return f"{ROUTES}{service}/{version}/rules"
+    return f"{ROUTES_PREFIX}{service}/{version}/rules"
 
 
 def parse_key(key: str) -> RouteKey | None:

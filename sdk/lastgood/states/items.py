@@ -1,6 +1,6 @@
 """Matches the items of a list, or rows without a primary key, with their counterparts in an older version of a state.
 
-Conditions, partial rollbacks, diffs, field logs and repairs all use `match`, so they agree. It identifies items by the
+Conditions, partial rollbacks, diffs, field logs and repairs all use `match_list_items`, so they agree. It identifies items by the
 following evidence, in order of preference:
 
 1. A field in `ID_FIELDS`.
@@ -60,7 +60,7 @@ class ItemMatch(NamedTuple):
         return _is_id(self.field)
 
 
-def match(new: Sequence[Any], old: Sequence[Any], ignored_field: str = "") -> ItemMatch | None:
+def match_list_items(new: Sequence[Any], old: Sequence[Any], ignored_field: str = "") -> ItemMatch | None:
     """Finds the items of a list in an older version of it. Returns None if no field identifies any of them.
 
     A null item, or an item whose ID is missing or duplicated, does not affect the others. Such an item is matched by
@@ -93,7 +93,7 @@ def _distinct_ids(items: Sequence[Any]) -> dict[str | int, int]:
 
 
 def identifying_fields(new: Sequence[Any], ignored_field: str = "") -> tuple[str, ...]:
-    """Returns the fields that alone decide `match`, or none if the result may depend on others.
+    """Returns the fields that alone decide `match_list_items`, or none if the result may depend on others.
 
     This holds for any older list in which each item has a unique value in each of these fields, and for those items on
     which all of the fields agree.
@@ -111,7 +111,7 @@ def identifying_fields(new: Sequence[Any], ignored_field: str = "") -> tuple[str
 
 
 def match_unchanged(new: Sequence[Any], old: Sequence[Any]) -> ItemMatch:
-    """Finds only the items that have not changed, for lists that `match` can't handle."""
+    """Finds only the items that have not changed, for lists that `match_list_items` can't handle."""
     return _complete_with_unchanged(new, old, "", {})
 
 
@@ -315,7 +315,7 @@ def item_namer(items: Sequence[Any], field: str) -> Callable[[Any], str | None]:
     return name_of
 
 
-def items_named(items: Sequence[Any], name: str) -> list[int]:
+def indexes_of_named_item(items: Sequence[Any], name: str) -> list[int]:
     """Returns the indexes of the items that a path segment such as `id=sword-9` selects."""
     field, _, text = name.partition("=")
     return [

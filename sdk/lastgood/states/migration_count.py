@@ -29,7 +29,7 @@ def migration_count_of(state: Any) -> Any:
     return state.get(MIGRATION_COUNT_FIELD) if isinstance(state, dict) else getattr(state, MIGRATION_COUNT_FIELD, None)
 
 
-def count_in(memento: object) -> Any:
+def decode_migration_count(memento: object) -> Any:
     """Like `migration_count_of` for an encoded state. The other fields are not decoded if that can be avoided."""
     if not isinstance(memento, Memento) or memento.kind not in GENERIC_DECODERS:
         return None
@@ -41,6 +41,6 @@ def count_in(memento: object) -> Any:
     return migration_count_of(decode(memento.payload))
 
 
-def counts_differ(first: Any, *others: Any) -> bool:
+def migration_counts_differ(first: Any, *others: Any) -> bool:
     """Compares values of the field. A missing field counts as 0."""
     return any((other or 0) != (first or 0) for other in others)

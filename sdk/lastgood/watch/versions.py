@@ -28,10 +28,10 @@ class _Watcher(Client, Protocol):
     async def fleet(self) -> _FleetWatcher | None: ...
 
 
-async def watched(
+async def poll_for_changes(
     store: _Watcher, space: str | None, prefix: str | None, index: int | None, wait: float | None
 ) -> SpacesWatched:
-    """Polls until a space changes after `index`, or until `wait` seconds have passed. See `Store.watched`."""
+    """Polls until a space changes after `index`, or until `wait` seconds have passed. See `Store.poll_for_changes`."""
     remaining_s = DEFAULT_WAIT_S if wait is None else wait
     while True:
         poll_s = min(remaining_s, store.timing.timeout_s / POLLS_PER_TIMEOUT)
@@ -51,7 +51,7 @@ async def watch(store: _Watcher, space: str | None, prefix: str | None) -> Async
         try:
             if space is None and (fleet := await store.fleet()) is not None:
                 break
-            response = await watched(store, space, prefix, index, None)
+            response = await poll_for_changes(store, space, prefix, index, None)
             new_versions = response.spaces
             if new_versions is None:  # the node cannot tell which spaces changed, so all of them are listed
                 new_versions = [

@@ -11,7 +11,7 @@ import pytest
 import lastgood
 import lastgood.sqlite
 import lastgood.sync
-from lastgood_server.cluster.storage.halt_file import HALTED
+from lastgood_server.cluster.storage.halt_file import HALT_FILE
 from lastgood_server.tools.local import LocalCluster
 from lastgood_server.tools.probe import wait_until
 from tests.system.contract_client import get
@@ -48,7 +48,7 @@ def test_lost_machines_halt_and_clients_stay_with_the_successor(games: LocalClus
             shop.execute("insert into item values ('bow')")
 
             games.start(["n1", "n2"])
-            halted = [Path(games.node(node_id).data, HALTED) for node_id in ("n1", "n2")]
+            halted = [Path(games.node(node_id).data, HALT_FILE) for node_id in ("n1", "n2")]
             assert wait_until(lambda: games.running() == ["n3"], timeout_s=PATIENCE_S)
             assert all("recovered as games-2, which n3 serves" in reason.read_text() for reason in halted)
             with pytest.raises(lastgood.Unavailable), lastgood.sync.connect(games.endpoints[:2], timeout_s=1) as late:

@@ -102,7 +102,7 @@ async def propose(replica: Replica, command: bytes) -> Any:
 @pytest.fixture
 async def site(tmp_path: Any) -> Any:
     """The three share a loop. On a busy machine one tick of it may take seconds, and the leader must stay."""
-    site = Site(tmp_path, election_min_s=5, election_max_s=10, fallback_s=15)
+    site = Site(tmp_path, election_min_s=5, election_max_s=10, quorum_timeout_s=15)
     for node_id in ("a", "b", "c"):
         await site.start(node_id)
     site.replicas["a"].core.engine.hurry_election(time.monotonic())
@@ -144,7 +144,7 @@ async def test_many_commands_keep_their_order(site: Site) -> None:
     for replica in site.replicas.values():
         await retried(replica.read_index)
         assert replica.machine.commands()[-2000:] == commands
-    assert leader.syncs < 2000
+    assert leader.sync_count < 2000
 
 
 async def test_leader_that_cannot_apply_transfers_leadership(site: Site) -> None:
@@ -185,7 +185,7 @@ async def test_node_of_another_cluster_is_rejected(site: Site, tmp_path: Any) ->
 
 
 async def test_large_command_on_a_slow_link_causes_no_election(tmp_path: Any) -> None:
-    site = Site(tmp_path, election_min_s=1.2, election_max_s=2.0, fallback_s=2.8)  # a command takes 2.7 s
+    site = Site(tmp_path, election_min_s=1.2, election_max_s=2.0, quorum_timeout_s=2.8)  # a command takes 2.7 s
     await site.start("a")
     first = LocalNode("a", None, "http://127.0.0.1:1", f"127.0.0.1:{site.ports['a']}", "127.0.0.1:1", "")
     with Fabric() as fabric:

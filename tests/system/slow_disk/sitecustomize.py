@@ -25,4 +25,4 @@ if delay_s:
 
     from lastgood_server.wal import kernel_sync
 
-    kernel_sync.kernel_sync = lambda: None  # the journal is written by a worker thread then
+    kernel_sync.try_create_kernel_sync = lambda: None  # the journal is written by a worker thread then

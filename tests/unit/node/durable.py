@@ -22,7 +22,7 @@ from lastgood_server.node.pages.page_table import LEAF_PAGES, read_leaves
 from lastgood_server.node.state.image import BLOB
 from lastgood_server.node.state.space_cache import DeletedName
 from lastgood_server.wal.disk import RealDisk
-from lastgood_server.wal.frame import NO_OWNER
+from lastgood_server.wal.frame import NO_INCARNATION
 from lastgood_server.wal.undo_log import UndoConfig
 from tests.unit.node.rig import HEAP_OPTIONS, reject_lower_level
 
@@ -55,7 +55,7 @@ class DurableNode:
         limits: StateLimits = LIMITS,
         build: Build = THIS_BUILD,
         level: int = LEVEL,
-        owner: bytes = NO_OWNER,
+        owner: bytes = NO_INCARNATION,
     ) -> None:
         self.log = log
         self.disk = disk or RealDisk()
@@ -77,8 +77,8 @@ class DurableNode:
         self.posted: list[Callable[[], None]] = []
         self.durable: list[int] = []
         self.fatal: list[BaseException] = []
-        if self.storage.recovered is not None:
-            self.machine.restore(self.storage.recovered)
+        if self.storage.recovered_state is not None:
+            self.machine.restore(self.storage.recovered_state)
         self.checkpointer = Checkpointer(
             machine=self.machine, storage=self.storage, term_at=lambda index: 1, submit=self.tasks.append,
             post=self.posted.append, monotonic_ms=lambda: 0.0,
@@ -122,7 +122,7 @@ class DurableNode:
         """As a killed process leaves it: nothing more is written, nothing synced."""
         self.storage.store.close()
         self.storage.undo.close()
-        self.storage.recovered = None
+        self.storage.recovered_state = None
         gc.collect()
 
 
@@ -141,14 +141,14 @@ def everything(node: DurableNode) -> dict[str, object]:
             space.info(), space.context(), space.interval_due_ms, space.snapshot_seq, space.snapshot_lvc, space.log_seq,
             machine.read(name, 0, None).data, rows(space.table.leaves), snapshots, space.labels,
             {name: ids[:] for name, ids in space.snapshot_ids_by_ring.items() if ids},
-            space.removed, space.last_change(),
+            space.removed_labels, space.last_change(),
             [(entry.key, entry.counted) for entry in map(space.window.entry, range(len(space.window)))],
             {lvc: (rows(leaves), pages(space.heap, leaves)) for lvc, leaves in space.window.retained.items()},
             machine.wal(name, limit=1000),
         )  # fmt: skip
     book = registry.idempotency
     return {
-        "meta": (registry.applied_index, registry.now_ms, registry.counter, registry.cluster_id, registry.limits),
+        "meta": (registry.applied_index, registry.now_ms, registry.epoch_counter, registry.cluster_id, registry.limits),
         "spaces": spaces,
         "keys": {key: (row.fingerprint, row.result, row.due_ms) for key, row in book.keys.items()},
         "expiry of keys": (book.rows, [book.keys[key].due_ms for key in (*book._order, *book._put_order)]),
@@ -161,9 +161,9 @@ def everything(node: DurableNode) -> dict[str, object]:
             registry.updates.next_due_ms,
         ),
         "events": (registry.events.seq, registry.events.dropped, machine.events(0, limit=10_000)),
-        "undo": (registry.undo_book.bytes, registry.undo_book.retained_bytes, registry.undo_book.meta),
+        "undo": (registry.undo_index.bytes, registry.undo_index.retained_bytes, registry.undo_index.meta),
         "level": (registry.level, registry.lineage, registry.has_atomic_saves, registry.purged_ms, registry.kv.meta),
-        "deleted": (registry.gone[:], registry.deleted_bytes, dict(registry.covered), registry.covered_bytes),
+        "deleted": (registry.deleted_spaces[:], registry.deleted_bytes, dict(registry.covered_deletions), registry.covered_bytes),
         **{
             f"table {name}": {
                 key: msgspec.msgpack.decode(msgspec.msgpack.encode(table.find(key))) for key in table.names()
@@ -172,7 +172,7 @@ def everything(node: DurableNode) -> dict[str, object]:
             if name != BLOB.name
         },
         "followed": {
-            uid: (s.seen, s.taken, s.gone, s.before, s.window.first_lvc) for uid, s in registry.by_uid.items()
+            uid: (s.seen, s.taken, s.gone, s.previous_settings, s.window.first_lvc) for uid, s in registry.by_uid.items()
         },
     }
 

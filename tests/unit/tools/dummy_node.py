@@ -8,7 +8,7 @@ import sys
 import tomllib
 from pathlib import Path
 
-from lastgood_server.cluster.storage.directory_lock import DataLock
+from lastgood_server.cluster.storage.directory_lock import DirectoryLock
 
 path = Path(sys.argv[sys.argv.index("--config") + 1])
 config = tomllib.loads(path.read_text())  # by itself: the real reader imports for longer than all else takes
@@ -17,7 +17,7 @@ if os.environ.get("DUMMY_FAILS") == config["id"]:
     sys.exit("this node does not want to start")
 if os.environ.get("DUMMY_LOADS"):
     signal.pause()
-lock = DataLock.take(config["data"])
+lock = DirectoryLock.take(config["data"])
 if os.environ.get("DUMMY_STUBBORN"):
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
 

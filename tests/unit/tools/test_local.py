@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from lastgood_server.cluster.config import load_config
-from lastgood_server.cluster.storage.directory_lock import DataLock, FolderBusy, lock_holder_pid
+from lastgood_server.cluster.storage.directory_lock import DirectoryLock, FolderBusy, lock_holder_pid
 from lastgood_server.tools import local
 from lastgood_server.tools.local import (
     NODE_COMMAND,
@@ -51,7 +51,7 @@ def test_lock_identifies_its_holder_and_is_released_on_exit(tmp_path):
         child.stdout.readline()
         assert lock_holder_pid(tmp_path) == child.pid
         with pytest.raises(FolderBusy) as caught:
-            DataLock.take(tmp_path)
+            DirectoryLock.take(tmp_path)
         assert caught.value.pid == child.pid
         child.kill()
         child.wait()
@@ -59,7 +59,7 @@ def test_lock_identifies_its_holder_and_is_released_on_exit(tmp_path):
 
 
 def test_querying_the_holder_does_not_release_the_lock(tmp_path):
-    lock = DataLock.take(tmp_path)
+    lock = DirectoryLock.take(tmp_path)
     assert lock_holder_pid(tmp_path) == os.getpid()
     ask = (
         "import sys; from lastgood_server.cluster.storage.directory_lock import lock_holder_pid; "
@@ -69,7 +69,7 @@ def test_querying_the_holder_does_not_release_the_lock(tmp_path):
         seen = subprocess.run([sys.executable, "-c", ask, tmp_path], capture_output=True, text=True, check=True)
         assert int(seen.stdout) == os.getpid()
     with pytest.raises(FolderBusy):
-        DataLock.take(tmp_path)
+        DirectoryLock.take(tmp_path)
     lock.release()
     assert lock_holder_pid(tmp_path) is None
 

@@ -11,7 +11,7 @@ from lastgood_server.chaos.sim.disk import SimDisk
 from lastgood_server.wal.checks import Corrupt
 from lastgood_server.wal.frame import (
     SEGMENT_HEADER_BYTES,
-    Purpose,
+    LogKind,
     SegmentHeader,
     pack_segment_header,
     unpack_segment_header,
@@ -92,17 +92,17 @@ def test_golden_journal_opens():
 
 
 def test_segment_header_round_trips_and_invalid_headers_are_rejected():
-    head = SegmentHeader(Purpose.JOURNAL, 0, 3, 0xDEADBEEF, 99, 2, 5, 40, 77, 4, "n1", 8192, b"incarnation of 1")
-    assert unpack_segment_header(pack_segment_header(head), "p", Purpose.JOURNAL) == head
+    head = SegmentHeader(LogKind.JOURNAL, 0, 3, 0xDEADBEEF, 99, 2, 5, 40, 77, 4, "n1", 8192, b"incarnation of 1")
+    assert unpack_segment_header(pack_segment_header(head), "p", LogKind.JOURNAL) == head
     head = head._replace(terms=((1, 0), (2, 3), (70, 4)))
     raw = pack_segment_header(head)
     golden("segment-head-with-terms.bin", raw)
-    assert unpack_segment_header(raw, "p", Purpose.JOURNAL) == head
+    assert unpack_segment_header(raw, "p", LogKind.JOURNAL) == head
     with pytest.raises(Corrupt):
-        unpack_segment_header(raw, "p", Purpose.UNDO)
+        unpack_segment_header(raw, "p", LogKind.UNDO)
     with pytest.raises(Corrupt):
-        unpack_segment_header(raw[:100], "p", Purpose.JOURNAL)
+        unpack_segment_header(raw[:100], "p", LogKind.JOURNAL)
     newer = raw[:4] + b"\0\x03" + raw[6:]
     with pytest.raises(Corrupt) as refused:
-        unpack_segment_header(newer, "p", Purpose.JOURNAL)
+        unpack_segment_header(newer, "p", LogKind.JOURNAL)
     assert "version 3" in str(refused.value)

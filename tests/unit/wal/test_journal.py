@@ -35,7 +35,7 @@ def test_random_operations_match_model(seed, steps):
                 journal.close()
             journal = open_sim(disk)
             journal.set_committed(twin.committed)
-            assert journal.recovered.torn is None
+            assert journal.recovery_report.torn_tail is None
         assert differences(twin, journal) is None
 
 
@@ -140,7 +140,7 @@ def test_old_entries_come_from_disk_and_memory_is_bounded():
         journal.append(b"%d" % index * 20, index, 1 + index // 300)
         if index % 10 == 0:
             journal.sync_now()
-    assert journal.recent.nbytes < 5000 + 11 * 300
+    assert journal.entry_cache.nbytes < 5000 + 11 * 300
     assert journal.entry(3) == (b"3" * 20, 3, 1)
     assert journal.entry(1000)[0] == b"1000" * 20
     assert [entry[1] for entry in journal.entries(1, 2000)] == list(range(1, 1001))

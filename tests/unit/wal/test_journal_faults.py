@@ -46,13 +46,13 @@ def test_last_record_torn_at_any_byte_is_discarded():
         copy_of(disk, ONE, torn, raw[:stop].ljust(len(raw), b"\0"))
         again = RaftJournal.open(torn, "/j", SMALL)
         assert (again.first_index, again.last_index) == (1, 4)
-        assert (again.recovered.torn is None) == (stop == last)
+        assert (again.recovery_report.torn_tail is None) == (stop == last)
         if stop > last:
-            assert (again.recovered.torn.path, again.recovered.torn.offset) == (ONE, last)
+            assert (again.recovery_report.torn_tail.path, again.recovery_report.torn_tail.offset) == (ONE, last)
         again.append(b"new", 5, 2)
         again.close()
         again = RaftJournal.open(torn, "/j", SMALL)
-        assert again.recovered.torn is None
+        assert again.recovery_report.torn_tail is None
         assert again.entries(4, 9) == [(b"004" * 10, 4, 1), (b"new", 5, 2)]
 
 
@@ -98,7 +98,7 @@ def test_later_frames_of_torn_write_are_never_replayed():
     journal.sync_now()
     disk.open(ONE).pwrite(bytes(16), start)
     again = RaftJournal.open(disk, "/j", SMALL)
-    assert again.last_index == 3 and again.recovered.torn is not None
+    assert again.last_index == 3 and again.recovery_report.torn_tail is not None
     again.append(b"new" * 10, 4, 2)
     again.sync_now()
     again = RaftJournal.open(disk, "/j", SMALL)
@@ -186,7 +186,7 @@ def test_frames_of_a_recycled_segment_are_not_replayed():
     journal.sync_now()
     assert journal.segments[-1].segment_id > 8
     again = RaftJournal.open(disk, "/j", SMALL)
-    assert again.recovered.torn is None
+    assert again.recovery_report.torn_tail is None
     assert again.last_index == 199
     assert again.entries(1, 999) == journal.entries(1, 999)
 
@@ -255,7 +255,7 @@ def test_incomplete_reset_is_discarded():
     journal.sync_now()
     disk.open(ONE).pwrite(bytes(10), journal.segments[0].offsets[1])
     again = RaftJournal.open(disk, "/j", SMALL)
-    assert (again.first_index, again.last_index, again.recovered.torn.offset) == (1, 5, start)
+    assert (again.first_index, again.last_index, again.recovery_report.torn_tail.offset) == (1, 5, start)
     again.append(b"z", 6, 1)
     again.sync_now()
     assert RaftJournal.open(disk, "/j", SMALL).last_index == 6
@@ -332,7 +332,7 @@ def test_full_disk_calls_free_disk_before_stopping(helped, full_errno):
         disk.capacity_bytes = None
         return helped
 
-    journal.on_disk_full(free_disk)
+    journal.set_disk_full_callback(free_disk)
     journal.append(b"first", 1, 1)
     journal.sync_now()
     disk.capacity_bytes = 0

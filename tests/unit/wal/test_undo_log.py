@@ -239,7 +239,7 @@ def test_full_disk_falls_back_to_smaller_segment(full_errno):
         disk.capacity_bytes += nbytes
         return True
 
-    log.on_disk_full(free_disk)
+    log.set_disk_full_callback(free_disk)
     disk.capacity_bytes = before + FULL_DISK_SEGMENT_BYTES
     first = log.append(b"y" * 250_000)
     assert asked == [] and disk.used_bytes() == before + FULL_DISK_SEGMENT_BYTES
@@ -266,7 +266,7 @@ def test_cursor_reads_dead_records_and_retains_their_segments():
     log = UndoLog.open(SimDisk(), "/u", SMALL)
     made = [(UndoPayloadKind(number % 4), bytes([number]) * (number * 97 % 3_000 + 1)) for number in range(40)]
     positions = [log.append(record, content) for content, record in made]
-    follower = log.follow(positions[20])
+    follower = log.open_cursor(positions[20])
     for position, (_, record) in zip(positions, made, strict=True):
         log.release(position, len(record))
     log.drop(log.filter_unreferenced(log.dead_segments()))

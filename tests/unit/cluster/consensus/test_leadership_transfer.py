@@ -13,7 +13,7 @@ def leader(now_s: list[float]) -> Any:
     """A leader with a proposal on its way, which its own disk has."""
     replica: Any = Replica.__new__(Replica)
     replica._active_hand_overs, replica._failed = 0, False
-    replica.now, replica.config = lambda: now_s[0], SimpleNamespace(heartbeat_s=0.05, fallback_s=1.4)
+    replica.now, replica.config = lambda: now_s[0], SimpleNamespace(heartbeat_s=0.05, quorum_timeout_s=1.4)
     replica.core = SimpleNamespace(
         role="leader",
         membership=SimpleNamespace(is_majority=lambda others: False, accepting_writes=True),

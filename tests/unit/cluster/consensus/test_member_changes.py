@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from lastgood_server.cluster.consensus.member_changes import MembershipChanger
-from lastgood_server.cluster.consensus.seams import Declined, EntryCommitted, NotSubmitted
+from lastgood_server.cluster.consensus.seams import MemberChangeDeclined, EntryCommitted, NotSubmitted
 from lastgood_server.node.log.members import Configuration, MemberRecord
 
 
@@ -33,7 +33,7 @@ def changes_of(members, *, configuration_index, committed):
         ),
         peers={},
         has_committed_in_its_term=lambda: True,
-        visible_commit=lambda: committed,
+        visible_commit_index=lambda: committed,
     )
     return MembershipChanger(core, core.membership, lambda command, done: pytest.fail("nothing is to be proposed"))
 
@@ -46,7 +46,7 @@ def test_adding_an_existing_member_succeeds_only_after_its_entry_is_committed(co
     assert [type(outcome) for outcome in found] == [kind]
 
 
-@pytest.mark.parametrize(("committed", "kind"), [(6, NotSubmitted), (7, Declined)])
+@pytest.mark.parametrize(("committed", "kind"), [(6, NotSubmitted), (7, MemberChangeDeclined)])
 def test_removed_member_is_not_found_only_after_the_removal_is_committed(committed, kind):
     found = []
     changes_of([member(1)], configuration_index=7, committed=committed).remove("n2", found.append)

@@ -8,7 +8,7 @@ import pytest
 
 from lastgood_server.chaos.sim.cluster import guards
 from lastgood_server.chaos.sim.cluster.guards import Removal
-from lastgood_server.cluster.consensus.seams import Declined, EntryCommitted, NotLeader, NotSubmitted
+from lastgood_server.cluster.consensus.seams import MemberChangeDeclined, EntryCommitted, NotLeader, NotSubmitted
 from lastgood_server.node.log.commands import Configure, encode_command
 from lastgood_server.node.log.members import Configuration, MemberRecord
 from tests.unit.cluster.consensus.little_cluster import LittleCluster
@@ -113,7 +113,7 @@ def test_concurrent_membership_change_is_refused() -> None:
     solo.core.changes.remove("c", outcomes.append)
     solo.core.changes.remove("b", outcomes.append)
     (refused,) = outcomes
-    assert isinstance(refused, Declined) and "in progress" in refused.reason
+    assert isinstance(refused, MemberChangeDeclined) and "in progress" in refused.reason
 
 
 @pytest.mark.parametrize("without", [None, guards.change_gate], indirect=True)

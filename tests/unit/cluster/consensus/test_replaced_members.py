@@ -48,7 +48,7 @@ def test_replaced_member_does_not_campaign_in_an_old_configuration():
 
 
 def test_empty_node_waits_before_it_bootstraps():
-    unheard, called = (Solo(peers=(), founding_wait_s=2.0) for _ in range(2))
+    unheard, called = (Solo(peers=(), bootstrap_wait_s=2.0) for _ in range(2))
     for solo in (unheard, called):
         solo.tick(after=1.9)
         assert solo.core.role == "follower"

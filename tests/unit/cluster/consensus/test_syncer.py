@@ -18,7 +18,7 @@ from lastgood_server.cluster.consensus.syncer import JournalSyncer
 from lastgood_server.wal.checks import FailStop
 from lastgood_server.wal.disk import RealDisk
 from lastgood_server.wal.journal import JournalConfig, RaftJournal
-from lastgood_server.wal.kernel_sync import KernelSync, kernel_sync
+from lastgood_server.wal.kernel_sync import KernelSync, try_create_kernel_sync
 
 CONFIG = JournalConfig(bytes_max=262_144)
 
@@ -38,7 +38,7 @@ def raised(error: BaseException) -> None:
 @pytest.fixture
 def kernel() -> Iterator[KernelSync]:
     """Skips where there is none."""
-    found = kernel_sync()
+    found = try_create_kernel_sync()
     if found is None:
         pytest.skip("this kernel, or the rules of this container, do not offer fdatasync by Linux AIO")
     yield found
@@ -79,7 +79,7 @@ async def test_stop_completes_a_running_kernel_sync(tmp_path: Path, kernel: Kern
 
 
 async def test_failed_sync_is_not_retried(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kernel: KernelSync) -> None:
-    real = KernelSync.end
+    real = KernelSync.wait_for_result
 
     def fails(self: KernelSync) -> None:
         real(self)
@@ -120,7 +120,7 @@ def test_signal_during_a_sync_is_not_a_disk_failure(kernel: KernelSync, tmp_path
         signal.setitimer(signal.ITIMER_REAL, 0.05, 0.05)
         try:
             begins.start()
-            kernel.end()
+            kernel.wait_for_result()
         finally:
             signal.setitimer(signal.ITIMER_REAL, 0)
             signal.signal(signal.SIGALRM, before)

@@ -53,7 +53,7 @@ async def test_every_change_is_retained_for_the_configured_period(cluster_of, da
 async def test_extra_detail_is_evicted_before_any_other_history(cluster_of):
     members = cluster_of({"room": 100_000} | WORLD, count=2)
     extended, basic = members.all
-    basic.archive.changes_ms = DAY_MS
+    basic.archive.detail_retention_ms = DAY_MS
     for member in members.all:
         member.archivist._bytes_max = 6 << 20
     await members.play(6, seconds=30)
@@ -97,7 +97,7 @@ async def test_gap_is_filled_from_the_member_with_more_detail(cluster_of, thinni
     members = cluster_of(ROOMS | WORLD)
     detailed = members.all[1 - thinning_member]
     new = members.all[2]
-    members.all[thinning_member].archive.changes_ms = DAY_MS
+    members.all[thinning_member].archive.detail_retention_ms = DAY_MS
     await members.play(6)
     await members.wait(3 * DAY_S)
     await new.replace()
@@ -130,7 +130,7 @@ async def test_retention_grows_after_the_period_is_extended(cluster_of):
     (member,) = members.all
     await members.play(4)
     await members.wait(2 * DAY_S)
-    member.archive.changes_ms = 7 * DAY_MS
+    member.archive.detail_retention_ms = 7 * DAY_MS
     assert retention_of(member) == (2, "thinned")
     await members.wait(5 * DAY_S)
     assert retention_of(member) == (7, None)

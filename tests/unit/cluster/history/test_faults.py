@@ -8,7 +8,7 @@ import pytest
 from lastgood_server.cluster.history.complete import MissingHistory
 from lastgood_server.cluster.storage import recorder
 from lastgood_server.node.archive.file import CORRUPT_COPIES_MAX, DAMAGED_DIRECTORY
-from lastgood_server.node.archive.runs import Runs
+from lastgood_server.node.archive.runs import ChangesDatabase
 from lastgood_server.node.log.commands import Tx
 from tests.unit.cluster.history.members import (
     DAY_S,
@@ -56,7 +56,7 @@ async def test_period_that_fails_is_written_again(cluster_of, monkeypatch, faili
         raise sqlite3.OperationalError("database or disk is full")
 
     with monkeypatch.context() as patched:
-        patched.setattr(Runs, failing, fail)
+        patched.setattr(ChangesDatabase, failing, fail)
         await members.play(5, seconds=30)
         assert member.filler.status().state == "unavailable"
         assert await member.has("room", members.versions["room"][4].at_ms)

@@ -40,7 +40,7 @@ async def test_block_that_was_corrupted_before_it_was_sent_is_fetched_again(clus
     source, replaced = members.all
     await members.play(3, seconds=61)
     await replaced.replace()
-    parcel_for = run_copy.parcel_for
+    parcel_for = run_copy.batch_for_gaps
 
     def corrupt_parcel_for(*arguments, **options):
         parcel = parcel_for(*arguments, **options)

@@ -8,7 +8,7 @@ import zstandard
 from lastgood_server.cluster.history import messages
 from lastgood_server.node.archive.blocks import EncodedBlock
 from lastgood_server.node.archive.gaps import Gap
-from lastgood_server.node.archive.run_copy import Parcel
+from lastgood_server.node.archive.run_copy import RunBatch
 from lastgood_server.node.archive.sample_copy import SampleOffer
 from lastgood_server.node.archive.step import AuthorSummary, ReverseDelta
 from lastgood_server.node.archive.store import VersionInterval
@@ -17,7 +17,7 @@ from lastgood_server.node.log.results import VersionRow
 
 GOLDEN = Path(__file__).parents[3] / "golden" / "history-messages.bin"
 GAPS = [Gap(7, 2, 9, 1_000, 2_000)]
-PARCEL = Parcel(
+PARCEL = RunBatch(
     [(EncodedBlock(b"h", b"i", b"r", b"m"), [(7, 2, 1_000, 5, 0, 15, 1, 99, b"facts", 4)])], [(7, 9, 1_500)]
 )
 EXCHANGES = [

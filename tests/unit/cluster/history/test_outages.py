@@ -10,7 +10,7 @@ from unittest.mock import AsyncMock, MagicMock
 import pytest
 
 from lastgood.memento.anything import pack_anything
-from lastgood.memento.placing import place, read_placed
+from lastgood.memento.placing import lay_out_state, decode_layout
 from lastgood.repair.versions import find_rollback_targets
 from lastgood.requests import LogState, PostRollbacks
 from lastgood_server.cluster.answer import ProblemError, problem
@@ -186,7 +186,7 @@ async def test_rollback_by_author_is_incomplete_if_the_request_for_authors_fails
     async def incomplete_spaces():
         plan = Plan(lagging.reads, SimpleNamespace(memory=lagging.reads.memory), ask, machine=lagging.rig.machine)
         await plan.build()
-        return plan.incomplete
+        return plan.spaces_with_gaps
 
     assert not await incomplete_spaces()
     members.tamper = lambda args, answer: (
@@ -253,8 +253,8 @@ async def test_log_does_not_continue_on_a_member_with_a_wider_gap(cluster_of):
     async def save_three_times():
         for _ in range(3):
             content = complete.rig.bytes_of("room")
-            previous = read_placed(content) if len(content) > 1 else None
-            placed, writes = place(pack_anything({"gold": next(gold)}), 4096, previous)
+            previous = decode_layout(content) if len(content) > 1 else None
+            placed, writes = lay_out_state(pack_anything({"gold": next(gold)}), 4096, previous)
             members.change(Tx("room", [*writes], size=placed.size))
             await members.wait(7)
 
@@ -346,7 +346,7 @@ async def test_gap_of_a_closed_and_reopened_room_is_not_skipped(cluster_of):
     await with_gap(members, lagging, turns=3)
     uid = lagging.rig.machine.space("room").uid
     members.apply(DeleteSpaceOp("room"), CreateSpaceOp("room"))
-    closed_room = lagging.rig.machine.version_reader.key_of(uid)
+    closed_room = lagging.rig.machine.version_reader.lookup_key_of(uid)
     read = partial(lagging.reads.pin_or_before, closed_room, f"lvc:{LVC_IN_GAP}", "linearizable")
     with pytest.raises(MissingHistory):
         await read()

@@ -170,7 +170,7 @@ def stuck() -> Rig:
     from lastgood_server.node.log.commands import Tx
 
     rig, _ = rotten(2)
-    rig.machine.repairs = True
+    rig.machine.host_repairs_corruption = True
     assert begin(rig, Tx("a", [(2 * PAGE + 5, b"new")])).waiting
     return rig
 
@@ -313,7 +313,7 @@ def test_unreadable_undo_records_count_as_corrupt(tmp_path):
     for _ in range(60):
         random_log.step(node)
     assert node.checkpoint()
-    book, undo = node.machine.registry.undo_book, node.storage.undo
+    book, undo = node.machine.registry.undo_index, node.storage.undo
     number = sorted(book.blobs)[1]
     position, _ = book.blobs[number].pieces[0]
     segment = undo._segments[position >> 32]

@@ -13,7 +13,7 @@ from lastgood_server.cluster.transfer.frames import REPAIR_REQUEST_ROW, InvalidT
 from lastgood_server.node.log.commands import CreateSpaceOp, RollbackOp, TakeSnapshotsOp, Tx
 from lastgood_server.node.pages.damage import RottenPage
 from lastgood_server.node.pages.digest import page_digest
-from lastgood_server.node.rollback.page_versions import page_at_version
+from lastgood_server.node.rollback.page_versions import page_content_candidates
 from tests.unit.cluster.integrity.bench import PAGE, Bench, finder, rotten, story
 from tests.unit.node.references import check_references
 from tests.unit.node.rig import Rig
@@ -107,13 +107,13 @@ def test_released_leaves_are_collected_over_several_ticks(monkeypatch):
     meet(rig)
     heap = rig.heaps.get(PAGE)
     heap.collect()
-    heap.released.extend(bytearray(16 * 256) for _ in range(20))
+    heap.pending_releases.extend(bytearray(16 * 256) for _ in range(20))
     turns: list[int] = []
 
     async def scene() -> None:
         running = asyncio.get_running_loop().create_task(bench.repairer._run_round())
         while not running.done():
-            turns.append(len(heap.released))
+            turns.append(len(heap.pending_releases))
             await asyncio.sleep(0)
 
     asyncio.run(scene())
@@ -127,7 +127,7 @@ def test_unwritable_slot_does_not_block_other_repairs(monkeypatch):
     meet(rig)
     job = begin(rig, Tx("a", [(2 * PAGE + 5, b"new")]))
     heap, bad = slot_of(rig, "a", 0)
-    stored = heap.stored
+    stored = heap.read_slots
     monkeypatch.setattr(heap, "stored", lambda slot, count=1: b"" if slot == bad else stored(slot, count))
     bench.repair()
     assert [one.slot for one in bench.repairer.corrupt_pages] == [bad], "the others are not called lost"
@@ -175,12 +175,12 @@ def test_waiting_read_is_notified_of_the_repair_or_the_error():
         with pytest.raises(RottenPage) as caught:
             rig.bytes_of("a")
         running = asyncio.get_running_loop().create_task(bench.repairer.run())
-        bench.repairer.when_settled(caught.value.cause, 0.05, heard.append)
+        bench.repairer.call_when_repaired(caught.value.cause, 0.05, heard.append)
         while not heard:
             await asyncio.sleep(0)
         assert "page 1 of space 'a'" in (heard[0] or "") and "n2 does not have it" in (heard[0] or "")
         bench.peers["n2"] = finder(story())
-        bench.repairer.when_settled(caught.value.cause, 10, heard.append)
+        bench.repairer.call_when_repaired(caught.value.cause, 10, heard.append)
         while len(heard) < 2:
             await asyncio.sleep(0)
         running.cancel()
@@ -224,10 +224,10 @@ def test_a_page_of_any_version_in_the_window_is_found(seed):
                 kept.setdefault((page, leaf.version_of[page]), raw)
     assert len(kept) > 40
     for (page, version), raw in kept.items():
-        found = [step for step in page_at_version(rig.machine.registry, space.uid, page, version) if step is not None]
+        found = [step for step in page_content_candidates(rig.machine.registry, space.uid, page, version) if step is not None]
         assert raw in found, (page, version)
-    assert not list(page_at_version(rig.machine.registry, space.uid, 0, space.lvc + 5))
-    assert not list(page_at_version(rig.machine.registry, 99, 0, 1))
+    assert not list(page_content_candidates(rig.machine.registry, space.uid, 0, space.lvc + 5))
+    assert not list(page_content_candidates(rig.machine.registry, 99, 0, 1))
 
 
 def test_finder_returns_only_pages_that_match_the_requested_digest():

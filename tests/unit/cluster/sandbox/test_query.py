@@ -11,7 +11,7 @@ import apsw
 import pytest
 import pytest_asyncio
 
-from lastgood_server.cluster.sandbox.process import Sandbox, StateRefusal
+from lastgood_server.cluster.sandbox.process import Sandbox, SandboxTaskError
 from lastgood_server.cluster.sandbox.sql import Query
 
 Ask = Callable[..., Awaitable[Any]]
@@ -95,14 +95,14 @@ async def test_invalid_utf8_is_replaced_and_response_size_is_limited(ask: Ask) -
         "rows": [["AA=="]],
         "more": True,
     }
-    with pytest.raises(StateRefusal, match=r"the first row has 93\d+ bytes .the limit is 8388608") as raised:
+    with pytest.raises(SandboxTaskError, match=r"the first row has 93\d+ bytes .the limit is 8388608") as raised:
         await ask(f"{large} >= 2")
     assert raised.value.code == "too_large"
 
 
 async def test_statements_other_than_reads_are_rejected(ask: Ask) -> None:
     for query, words in REFUSED.items():
-        with pytest.raises(StateRefusal, match=words) as raised:
+        with pytest.raises(SandboxTaskError, match=words) as raised:
             await ask(query)
         assert raised.value.code == "bad_request"
     assert (await ask("select count(*) from items"))["rows"] == [[20000]]
@@ -110,17 +110,17 @@ async def test_statements_other_than_reads_are_rejected(ask: Ask) -> None:
 
 async def test_invalid_database_is_rejected(ask: Ask, content: bytes) -> None:
     for wrong in (b"no database at all, " * 300, content[:4096] + bytes(len(content) - 4096)):
-        with pytest.raises(StateRefusal) as raised:
+        with pytest.raises(SandboxTaskError) as raised:
             await ask("select * from items", content=wrong)
         assert raised.value.code == "unsupported_media_type"
 
 
 async def test_query_beyond_a_limit_kills_only_its_sandbox(ask: Ask, reader: Sandbox) -> None:
-    with pytest.raises(StateRefusal, match="this query takes more than 60 s or 300 MiB") as raised:
+    with pytest.raises(SandboxTaskError, match="this query takes more than 60 s or 300 MiB") as raised:
         await ask("select length(group_concat(zeroblob(1 << 20))) from items")
     assert raised.value.code == "too_large"
     reader._seconds_max = 0.5
-    with pytest.raises(StateRefusal, match=r"more than 0\.5 s"):
+    with pytest.raises(SandboxTaskError, match=r"more than 0\.5 s"):
         await ask("with recursive a(x) as (select 1 union all select x + 1 from a) select max(x) from a")
     reader._seconds_max = 60
     assert (await ask("select 1"))["rows"] == [[1]]
@@ -149,5 +149,5 @@ async def test_virtual_tables_are_readable_but_not_writable(
     content = (tmp_path / "map.db").read_bytes()
     assert wanted and (await ask(query, content=content))["rows"] == wanted
     for change in ("delete from t", "pragma encoding = 'UTF-16'"):
-        with pytest.raises(StateRefusal, match="only read this database"):
+        with pytest.raises(SandboxTaskError, match="only read this database"):
             await ask(change, content=content)

@@ -145,17 +145,17 @@ async def test_no_read_sees_a_partly_applied_entry(loses_state, expected):
     replica.job_running = True
     reads = [start_read(barrier), start_read(barrier, "stale")]
     (await asked(replica))(7)
-    assert reads == [[], []] and not barrier.is_free()
+    assert reads == [[], []] and not barrier.can_read_immediately()
     replica.job_running, replica.state_invalid = False, loses_state
     async with asyncio.timeout(WAIT_S):
-        while not barrier.is_free():
+        while not barrier.can_read_immediately():
             await asyncio.sleep(0)
     assert reads == [[expected], [expected]]
     assert start_read(barrier, "stale") == [expected]
 
 
 async def test_barrier_is_not_free_while_the_state_machine_is_busy():
-    assert not barrier_over(Replica(), 60_000, busy=True).is_free()
+    assert not barrier_over(Replica(), 60_000, busy=True).can_read_immediately()
 
 
 async def test_round_stays_open_until_its_deadline(monkeypatch):

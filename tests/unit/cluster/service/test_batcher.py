@@ -129,53 +129,53 @@ def test_operations_are_never_lost_or_reordered(sizes: list[int]) -> None:
 def test_timestamps_continue_from_the_log_and_never_decrease() -> None:
     clock = [500.0]
     stamper = EntryTimestamper(lambda: clock[0])
-    stamper.follow(10_000)
-    assert stamper.stamp() == 10_000
+    stamper.sync_to_log(10_000)
+    assert stamper.timestamp_ms() == 10_000
     clock[0] += 70
-    assert stamper.stamp() == 10_070
-    stamper.catch_up(10_060)  # its own stamp of 10 ms ago is applied: that is no news
-    assert stamper.stamp() == 10_070
-    stamper.catch_up(10_200)  # the last entries of the leader before
+    assert stamper.timestamp_ms() == 10_070
+    stamper.advance_to_log(10_060)  # its own stamp of 10 ms ago is applied: that is no news
+    assert stamper.timestamp_ms() == 10_070
+    stamper.advance_to_log(10_200)  # the last entries of the leader before
     clock[0] += 1
-    assert stamper.stamp() == 10_201
-    stamper.follow(3)  # a log that is behind what this node stamped as a leader before
-    assert stamper.stamp() == 10_201
+    assert stamper.timestamp_ms() == 10_201
+    stamper.sync_to_log(3)  # a log that is behind what this node stamped as a leader before
+    assert stamper.timestamp_ms() == 10_201
 
 
 def test_clock_is_paused_until_the_cluster_is_seen_running() -> None:
     clock = [500.0]
     stamper = EntryTimestamper(lambda: clock[0], is_paused=True)
-    stamper.follow(10_000)
+    stamper.sync_to_log(10_000)
     clock[0] += 60_000
-    assert stamper.stamp() == 10_000
+    assert stamper.timestamp_ms() == 10_000
     for _ in range(2):
         stamper.unpause()
         clock[0] += 70
-    assert stamper.stamp() == 10_140
+    assert stamper.timestamp_ms() == 10_140
 
 
 def test_leader_change_does_not_extend_deadlines() -> None:
     clock = [500.0]
     stamper = EntryTimestamper(lambda: clock[0])
     for _ in range(30):  # nothing is written for 30 s, and then this node leads
-        stamper.follow(10_000)
+        stamper.sync_to_log(10_000)
         clock[0] += 1_000
-    stamper.follow(10_000)
-    assert stamper.stamp() == 40_000
+    stamper.sync_to_log(10_000)
+    assert stamper.timestamp_ms() == 40_000
 
 
 def test_reelected_leader_counts_the_time_without_writes() -> None:
     clock = [500.0]
     stamper = EntryTimestamper(lambda: clock[0])
-    stamper.follow(10_000)
+    stamper.sync_to_log(10_000)
     clock[0] += 70
-    written = stamper.stamp()  # its own, which is no news when another leads
+    written = stamper.timestamp_ms()  # its own, which is no news when another leads
     for _ in range(60):
-        stamper.catch_up(written)
+        stamper.advance_to_log(written)
         clock[0] += 60_000
-    stamper.follow(written)
+    stamper.sync_to_log(written)
     clock[0] += 5_000
-    assert stamper.stamp() == 10_070 + 3_605_000
+    assert stamper.timestamp_ms() == 10_070 + 3_605_000
 
 
 def tx(size: int = 1) -> Tx:

@@ -95,7 +95,7 @@ def test_rollback_during_the_search_for_a_retry_is_not_reported_as_a_conflict(wo
     original, responses = {"state": 1, "tx_id": TX_ID, "if_match": '"1-1-0"'}, []
     save(world, **original)
     world.nodes["n1"].call("putState", save_arguments(**original), responses.append)
-    by_tx_id = RetryDetector.by_tx_id
+    by_tx_id = RetryDetector.find_response_by_tx_id
 
     async def delayed(*arguments):
         await asyncio.sleep(2)

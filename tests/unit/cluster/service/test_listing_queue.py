@@ -14,7 +14,7 @@ async def test_listings_wait_for_their_turn_and_a_full_queue_refuses():
     started = []
 
     async def run(number):
-        async with queue.turn():
+        async with queue.running_slot():
             started.append(number)
             await finish.wait()
 

@@ -11,7 +11,7 @@ from functools import partial
 import pytest
 
 from lastgood_server.cluster.answer import ProblemError
-from lastgood_server.cluster.sandbox.tasks import Job
+from lastgood_server.cluster.sandbox.tasks import SpaceSearchJob
 from lastgood_server.cluster.threads import SLICE_S
 from lastgood_server.node.log.commands import CreateSpaceOp, DeleteSpaceOp
 from tests.unit.cluster.service.rollback.leader import PAGE, Leader
@@ -28,7 +28,7 @@ async def test_undo_log_supplies_only_the_changes_that_the_archive_lacks(tmp_pat
             await leader.archivist.finish()
     for newest, oldest in ((105, 100), (100, 0)):
         steps = await leader.reads.steps_back_from(await leader.reads.pin("room", f"lvc:{newest}", "linearizable"))
-        assert [*Job(contents[newest], PAGE, steps).older_contents()] == contents[oldest:newest][::-1]
+        assert [*SpaceSearchJob(contents[newest], PAGE, steps).older_contents()] == contents[oldest:newest][::-1]
     leader.close()
 
 

@@ -24,8 +24,8 @@ from lastgood_server.cluster.service.status.measured import MEASURED_OPERATIONS,
 def test_outcomes_are_counted_but_a_mistyped_label_is_not_a_failure(op, role, status, counted):
     found, answers = [], []
     metrics = SimpleNamespace(
-        rollback_done=lambda seconds, ok: found.append(("rollback", ok)),
-        snapshot_done=lambda seconds, ok: found.append(("snapshot", ok)),
+        record_rollback=lambda seconds, ok: found.append(("rollback", ok)),
+        record_snapshot_latency=lambda seconds, ok: found.append(("snapshot", ok)),
     )
     measured(metrics, op, answers.append, is_leader=role == "leader")(Answer(status, None))
     assert found == counted and len(answers) == 1 and {row.id for row in OPERATIONS} >= MEASURED_OPERATIONS

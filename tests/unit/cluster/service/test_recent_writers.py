@@ -41,7 +41,7 @@ class Nodes:
     def tick(self, seconds: float = 0.1) -> None:
         self.now_s += seconds
         for node in self.nodes.values():
-            node.report_new(self.leader, self.term, self._arrives)
+            node.report_to_leader(self.leader, self.term, self._arrives)
 
     def _arrives(self, op: str, args: ReportWriters, reply: Callable[[Answer], None]) -> None:
         assert op == "reportWriters" and self.leader is not None

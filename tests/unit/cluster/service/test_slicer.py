@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from types import SimpleNamespace
 
 from lastgood_server.cluster.answer import Answer
-from lastgood_server.cluster.service.reading.slicer import Slicer
+from lastgood_server.cluster.service.reading.slicer import LongReadScheduler
 from tests.unit.cluster.service.read_index import WAIT_S, Replica, barrier_over
 
 
@@ -23,6 +23,6 @@ async def test_read_is_refused_if_the_state_is_lost_between_slices() -> None:
         yield "no such space"
 
     answered: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
-    slicer = Slicer(barrier, asyncio.ensure_future, replica=barrier._replica)
+    slicer = LongReadScheduler(barrier, asyncio.ensure_future, replica=barrier._replica)
     slicer.run(slices, lambda found, reply: reply(Answer(404, found)), answered.set_result)
     assert (await asyncio.wait_for(answered, WAIT_S)).body["code"] == "installing"

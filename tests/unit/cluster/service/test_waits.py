@@ -22,7 +22,7 @@ class Book:
         return {
             name: index
             for name, index in self.changes.items()
-            if (name == question.text if question.exact else name.startswith(question.text))
+            if (name == question.name_or_prefix if question.exact else name.startswith(question.name_or_prefix))
         }
 
     def has_changed(self, question: WatchTarget, index: int) -> bool:
@@ -34,7 +34,7 @@ class Book:
 
     def change(self, *names: str) -> None:
         self.changes.update(dict.fromkeys(names, max(self.changes.values(), default=0) + 1))
-        self.waits.changed(names)
+        self.waits.notify_changed(names)
 
     def ask(self, text: str, *, exact: bool = False, index: int = 0, wait: str = "1m") -> asyncio.Future[Answer]:
         answered: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
@@ -58,7 +58,7 @@ async def test_waiter_is_woken_only_by_a_matching_change() -> None:
     assert asked["a"].result().body == ["a"] and not asked["b"].done()
     assert (await book.ask("a", index=1)).body == ["a"], "what changed before is told at once"
     assert (await book.ask("a", index=2, wait="1ms")).body == []
-    book.waits.changed(None)
+    book.waits.notify_changed(None)
     await settled()
     assert asked["b"].result().body == []
 

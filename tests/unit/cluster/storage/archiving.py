@@ -12,7 +12,7 @@ from lastgood_server.cluster.history.sample_sweep import SampleSweep
 from lastgood_server.cluster.history.sweep import Sweep
 from lastgood_server.cluster.storage.archivist import Archivist
 from lastgood_server.node.archive.gaps import GapKind
-from lastgood_server.node.archive.runs import Runs
+from lastgood_server.node.archive.runs import ChangesDatabase
 from lastgood_server.node.archive.worker import Archive
 from lastgood_server.node.log.commands import CreateSpaceOp, Tx
 from lastgood_server.node.log.levels import LEVEL
@@ -55,7 +55,7 @@ class World:
         changes_ms=24 * HOUR_MS,
         level=LEVEL,
     ) -> None:
-        self.changes_ms = changes_ms
+        self.detail_retention_ms = changes_ms
         self.rig, self.age_ms_max = Rig(limits=limits, level=level), age_ms_max
         self.rig.now_ms = 497_000 * HOUR_MS  # the wall clock is an hour ahead
         self.policy = {"undo_bytes": undo_bytes}
@@ -71,7 +71,7 @@ class World:
         self.archivist = Archivist(
             member="n1", machine=self.rig.machine, undo=self.rig.undo, archive=self.archive, bytes_max=None,
             disks=SimpleNamespace(local_disk=self.disk), threads=Inline(), post=lambda work: work(), now=lambda: 0.0,
-            work_s=lambda: 0.0, wall_ms=lambda: self.wall_ms, age_ms_max=self.age_ms_max, changes_ms=self.changes_ms,
+            work_s=lambda: 0.0, wall_ms=lambda: self.wall_ms, age_ms_max=self.age_ms_max, changes_ms=self.detail_retention_ms,
         )  # fmt: skip
 
     def files(self) -> dict[Path, bytes]:
@@ -95,7 +95,7 @@ class World:
 
     def miss(self) -> None:
         """Loses the undo records that the archive does not have, as if the state had come as a copy. Before `open`."""
-        with closing(Runs(sqlite3.connect(f"{self.folder}/changes.sqlite"))) as runs:
+        with closing(ChangesDatabase(sqlite3.connect(f"{self.folder}/changes.sqlite"))) as runs:
             runs.record(runs.progress._replace(position=self.rig.undo.tail))
 
     @property

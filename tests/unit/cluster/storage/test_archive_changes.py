@@ -137,8 +137,8 @@ async def test_small_states_and_authors_survive_kills_and_concurrent_writes(tmp_
 
     def open_with_writes_between() -> None:
         thread = world.archivist.thread
-        do_gently = thread.do_throttled
-        thread.do_throttled = lambda *work: (rng.random() < 0.05 and some_changes(), do_gently(*work))[1]
+        do_gently = thread.run_throttled
+        thread.run_throttled = lambda *work: (rng.random() < 0.05 and some_changes(), do_gently(*work))[1]
 
     open_with_writes_between()
     for _ in range(120):
@@ -148,7 +148,7 @@ async def test_small_states_and_authors_survive_kills_and_concurrent_writes(tmp_
             world.kill()
             world.open()
             open_with_writes_between()
-    del world.archivist.thread.do_throttled
+    del world.archivist.thread.run_throttled
     await world.go_on()  # a node that has just started opens its files
     for name, made in play.made.items():
         await play.check_heads(name)

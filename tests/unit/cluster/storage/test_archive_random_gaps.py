@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from lastgood_server.node.archive import deltas, drafts, records, run_lookup
-from lastgood_server.node.archive.retention_tiers import MINUTE_MS, SPANS_MS
+from lastgood_server.node.archive.retention_tiers import MINUTE_MS, TIER_INTERVAL_MS
 from lastgood_server.node.log.commands import RollbackOp, TakeSnapshotsOp, Tx
 from lastgood_server.node.undo import record
 from tests.tiers import slow_after
@@ -99,7 +99,7 @@ class Days:
         world = self.world
         _, *reach = await world.archivist.retained_since(name)
         self.promised_ms = max(self.promised_ms, world.wall_ms - reach[-1])
-        for since_ms, span_ms in zip(reach, SPANS_MS, strict=True):
+        for since_ms, span_ms in zip(reach, TIER_INTERVAL_MS, strict=True):
             for at_ms in [] if since_ms is None else [self.rng.randint(since_ms, world.wall_ms) for _ in range(3)]:
                 if await world.check(name, at_ms):
                     continue

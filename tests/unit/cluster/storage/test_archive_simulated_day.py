@@ -28,7 +28,7 @@ from lastgood_server.cluster.service.reading.data import DataReads
 from lastgood_server.cluster.service.reading.metadata import MetadataReads
 from lastgood_server.cluster.service.reading.reads import Reads
 from lastgood_server.cluster.storage.archivist import Archivist
-from lastgood_server.node.archive.sampling import GAP_MS
+from lastgood_server.node.archive.sampling import SAMPLE_INTERVAL_MS_MAX
 from lastgood_server.node.archive.worker import Archive
 from lastgood_server.node.log.commands import CreateSpaceOp, DeleteSpaceOp, Tx
 from lastgood_server.wal.disk import RealDisk
@@ -172,7 +172,7 @@ class Service:
     def could_be(self, name: str, at_ms: int) -> set[bytes]:
         """Digests of what it was at that time, or in the two seconds before."""
         rows = self.was[name]
-        first = max(0, bisect_right(rows, at_ms - GAP_MS, key=lambda row: row[0]) - 1)
+        first = max(0, bisect_right(rows, at_ms - SAMPLE_INTERVAL_MS_MAX, key=lambda row: row[0]) - 1)
         return {body for _, body in rows[first : bisect_right(rows, at_ms, key=lambda row: row[0])]}
 
     async def check(self, node: Node, name: str, at_ms: int) -> bool:

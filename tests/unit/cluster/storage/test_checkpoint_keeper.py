@@ -13,7 +13,7 @@ import lastgood_server.node.state.freeze_ahead
 from lastgood_server.cluster.config import NodeConfig
 from lastgood_server.cluster.storage.checkpoint_keeper import (
     CHANGED_SPACES_MAX,
-    CheckpointKeeper,
+    CheckpointScheduler,
     checkpoint_threshold_bytes,
 )
 from lastgood_server.node.checkpoint.scrub import ScrubReport, row_steps
@@ -43,7 +43,7 @@ async def test_checkpoint_retry_after_full_disk_is_prepared_incrementally(
         raise CheckpointDiskFull("full")
 
     monkeypatch.setattr(here.storage.store, "write", full)
-    keeper = CheckpointKeeper.__new__(CheckpointKeeper)
+    keeper = CheckpointScheduler.__new__(CheckpointScheduler)
     keeper._machine, keeper.checkpointer = here.machine, here.checkpointer
     monkeypatch.setattr(keeper, "_is_due", lambda: True)
     for attempt in range(3):
@@ -59,7 +59,7 @@ def test_checkpoint_is_due_when_many_spaces_have_changed() -> None:
     """However few bytes that were: after a crash each of them is looked up again."""
     machine = SimpleNamespace(unsaved_space_count=CHANGED_SPACES_MAX - 1, busy=False, applied_index=9, applied_bytes=9)
     replica = SimpleNamespace(installing=False, is_open=True)
-    keeper = CheckpointKeeper(CONFIG, machine, replica, SimpleNamespace(), lambda: 0.0)
+    keeper = CheckpointScheduler(CONFIG, machine, replica, SimpleNamespace(), lambda: 0.0)
     keeper.checkpointer = SimpleNamespace(running=False, base=None, needs_rewrite=False)
     assert not keeper._is_due()
     machine.unsaved_space_count += 1

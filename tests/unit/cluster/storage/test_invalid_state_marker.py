@@ -8,7 +8,7 @@ from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock, PropertyMock
 
-from lastgood_server.cluster.storage.lost_state import DIVERGED, LostState, invalid_reason
+from lastgood_server.cluster.storage.lost_state import DIVERGED, StateReplacer, invalid_reason
 from lastgood_server.wal.disk import RealDisk
 from tests.unit.cluster.consensus.solo import Solo
 
@@ -22,7 +22,7 @@ def test_cleanup_after_earlier_loss_keeps_marker_of_later_loss(tmp_path: Path) -
         on_state_fetched=None,
         discard_and_fetch_state=lambda: None,
     )
-    lost = LostState(
+    lost = StateReplacer(
         replica=replica,
         metrics=SimpleNamespace(add=lambda name: None),  # type: ignore[arg-type]
         disk=RealDisk(),
@@ -45,7 +45,7 @@ def test_corruption_during_apply_writes_the_marker(tmp_path: Path) -> None:
     solo = Solo()
     replica = Mock(core=solo.core, discard_and_fetch_state=Mock(wraps=solo.core.installer.discard_and_fetch_state))
     type(replica).state_invalid = PropertyMock(side_effect=lambda: solo.core.state_invalid)
-    lost = LostState(
+    lost = StateReplacer(
         replica=replica, metrics=Mock(), disk=RealDisk(), folder=str(tmp_path), submit=Mock(), at_start=None
     )
     lost.on_lost = Mock()

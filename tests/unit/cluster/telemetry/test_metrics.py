@@ -83,12 +83,12 @@ def test_metrics_in_manual_alerts_and_dashboards_exist(metrics, place):
 
 
 def test_rollback_rate_covers_last_five_minutes(metrics, clock):
-    metrics.rollback_done(0.01, ok=True)
-    metrics.rollback_done(0.01, ok=False)
+    metrics.record_rollback(0.01, ok=True)
+    metrics.record_rollback(0.01, ok=False)
     assert metrics.rollback_success_rate == 0.5
     clock.now += 299
     assert metrics.rollback_success_rate == 0.5
-    metrics.rollback_done(0.01, ok=True)
+    metrics.record_rollback(0.01, ok=True)
     clock.now += 1
     assert metrics.rollback_success_rate == 1
     clock.now += 1000

@@ -59,12 +59,12 @@ class Source:
         old = self.leaves.get(leaf_no)
         leaf = Leaf.adopt(self.heap, old.block if old else bytes(16 * 256))
         for position in positions:
-            self.heap.ensure(1)
+            self.heap.ensure_free_slots(1)
             slot = self.heap.alloc()
             at = slot * self.page_size
             self.heap.view[at : at + self.page_size] = page or self.rng.bytes(self.page_size)
             if leaf.slot_of[position]:
-                self.heap.drop(leaf.slot_of[position])
+                self.heap.release_slot(leaf.slot_of[position])
             leaf.slot_of[position] = slot
             leaf.version_of[position] = version
             leaf.mark_of[position] = version % 7

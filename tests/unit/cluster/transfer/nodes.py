@@ -13,7 +13,7 @@ from lastgood_server.cluster.transfer.registry import TransferRegistry
 from lastgood_server.cluster.transfer.settings import PeerAddress, TransferContext
 from lastgood_server.cluster.transfer.source import StateSource
 from lastgood_server.node.log.limits import StateLimits
-from lastgood_server.node.undo.record import without_holes
+from lastgood_server.node.undo.record import stored_pieces
 from lastgood_server.wal.frame import FRAME_HEADER_BYTES
 from tests.unit.cluster.transfer.conftest import PATIENT
 from tests.unit.node.durable import LIMITS, DurableNode, no_fault
@@ -65,5 +65,5 @@ def assert_only_windows_live(node):
     """Nothing of an install that came to nothing is kept in the undo log."""
     blobs = node.machine.registry.undo_book.blobs.values()
     assert node.storage.undo.live_bytes == sum(
-        FRAME_HEADER_BYTES + size for blob in blobs for _, size in without_holes(blob.pieces)
+        FRAME_HEADER_BYTES + size for blob in blobs for _, size in stored_pieces(blob.pieces)
     )

@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from lastgood_server.cluster.transfer.compression import compress_body, decompress_body
-from lastgood_server.cluster.transfer.frames import FRAME_BYTES, InvalidTransferData, PageCodec
+from lastgood_server.cluster.transfer.frames import BASELINE_FRAME_BYTES, InvalidTransferData, PageCodec
 
 PACKED = [PageCodec.LZ4, PageCodec.ZSTD]
 
@@ -27,7 +27,7 @@ def test_compression_round_trips(codec, piece, times):
 
 @pytest.mark.parametrize("codec", PACKED)
 def test_incompressible_data_is_sent_raw(codec):
-    raw = random.Random(1).randbytes(FRAME_BYTES)
+    raw = random.Random(1).randbytes(BASELINE_FRAME_BYTES)
     used, packed = compress_body(raw, codec)
     assert used is PageCodec.RAW and packed is raw
 
@@ -45,9 +45,9 @@ def test_random_bytes_yield_the_expected_size_or_are_rejected(codec, body, raw_b
 @pytest.mark.parametrize("codec", PACKED)
 @pytest.mark.parametrize("wrong_by", [-4096, -1, 1, 4096])
 def test_unexpected_decompressed_size_is_rejected(codec, wrong_by):
-    _, packed = compress_body(bytes(FRAME_BYTES), codec)
+    _, packed = compress_body(bytes(BASELINE_FRAME_BYTES), codec)
     with pytest.raises(InvalidTransferData):
-        decompress_body(bytes(packed), codec, FRAME_BYTES + wrong_by)
+        decompress_body(bytes(packed), codec, BASELINE_FRAME_BYTES + wrong_by)
 
 
 def test_decompression_bomb_is_rejected_without_allocating_it():
@@ -83,7 +83,7 @@ def test_oversized_zstd_window_is_rejected():
 
 
 def test_trailing_bytes_after_a_zstd_frame_are_rejected():
-    _, packed = compress_body(bytes(FRAME_BYTES), PageCodec.ZSTD)
+    _, packed = compress_body(bytes(BASELINE_FRAME_BYTES), PageCodec.ZSTD)
     for more in (b"\0", bytes(packed)):
         with pytest.raises(InvalidTransferData):
-            decompress_body(bytes(packed) + more, PageCodec.ZSTD, FRAME_BYTES)
+            decompress_body(bytes(packed) + more, PageCodec.ZSTD, BASELINE_FRAME_BYTES)

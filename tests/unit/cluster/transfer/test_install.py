@@ -53,7 +53,7 @@ async def test_rollback_space_estimate_covers_pages_deduplicated_by_an_install(w
     space = receiver.node.machine.registry.by_name["a"]
     space.heap.collect()
     used, needed = space.heap.used_slots, slots_to_undo(space, 50)  # before they are taken
-    *_, _held = receiver.node.machine.version_reader.pin_version_slices("a", 50)
+    *_, _held = receiver.node.machine.version_reader.pin_version_in_slices("a", 50)
     space.heap.collect()
     assert used < 50 <= space.heap.used_slots - used <= needed <= 51
     assert receiver.node.machine.registry.restored_bytes == 50 * 4096
@@ -154,7 +154,7 @@ async def test_unreadable_local_undo_records_are_fetched_from_the_sender(world, 
     receiver = Receiver(tmp_path / "second", calls, list(first.log), limits=WIDE)
     first.apply(Tx("s", [(0, b"x")]), now_ms=3)
     sender = Sender(first, calls, world)
-    log = receiver.node.machine.registry.undo_book.log
+    log = receiver.node.machine.registry.undo_index.log
     reads = []
 
     def read(position):

@@ -8,7 +8,7 @@ import threading
 
 import pytest
 
-from lastgood_server.cluster.transfer.frames import FRAME_BYTES, PAGES_BYTES_MAX, FrameKind, PageCodec
+from lastgood_server.cluster.transfer.frames import BASELINE_FRAME_BYTES, PAGES_BYTES_MAX, FrameKind, PageCodec
 from lastgood_server.cluster.transfer.peer_link import WINDOW_BYTES_MAX, LinkRate, PeerLink
 from lastgood_server.cluster.transfer.receiver import FetchRequest
 from lastgood_server.cluster.transfer.settings import INITIAL_WINDOW_BYTES
@@ -45,7 +45,7 @@ def test_window_grows_with_latency_and_request_size_with_throughput():
     link = PeerLink("n1")
     link.frame_bytes_max = PAGES_BYTES_MAX
     carry(link, 200, bytes_per_s=MB)
-    assert (link.window_bytes(INITIAL_WINDOW_BYTES), link.request_bytes) == (INITIAL_WINDOW_BYTES, FRAME_BYTES)
+    assert (link.window_bytes(INITIAL_WINDOW_BYTES), link.request_bytes) == (INITIAL_WINDOW_BYTES, BASELINE_FRAME_BYTES)
     link.reset()
     link.rtt_ms = 100.0
     carry(link, 200, bytes_per_s=50 * MB)

@@ -77,11 +77,11 @@ def test_receiver_freezes_its_state_in_batches(tmp_path, monkeypatch):
 def test_undo_records_of_many_spaces_are_read_together(tmp_path, monkeypatch):
     """Each entry's once, though all spaces have some in it."""
     here, turns = filled(tmp_path / "n"), Turns(monkeypatch)
-    log, reads = here.machine.registry.undo_book.log, []
+    log, reads = here.machine.registry.undo_index.log, []
     read = log.read
     monkeypatch.setattr(log, "read", lambda position: reads.append(position) or read(position))
     source_of(here, turns, tmp_path).choose(1)
-    blobs = here.machine.registry.undo_book.blobs.values()
+    blobs = here.machine.registry.undo_index.blobs.values()
     assert reads == [position for blob in blobs for position, _ in blob.pieces] and len(reads) == 3
     assert turns.imaged[-1] == 0 and turns.imaged[-2] > 0  # one call for all
 

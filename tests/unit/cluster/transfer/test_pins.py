@@ -9,10 +9,10 @@ import pytest
 from lastgood_server.cluster.threads import REAL_THREADS
 from lastgood_server.cluster.transfer.frames import TransferHello
 from lastgood_server.cluster.transfer.pins import (
-    BUSY_STALL_S,
+    BUSY_STALL_TIMEOUT_S,
     DISK_FULL_HOLD_S,
     RECONNECT_TIMEOUT_S,
-    STALL_S,
+    STALL_TIMEOUT_S,
     CheckpointPins,
 )
 from lastgood_server.cluster.transfer.source import StateSource
@@ -64,7 +64,7 @@ def sender(tmp_path):
     return Sender(tmp_path)
 
 
-@pytest.mark.parametrize(("pings", "seconds"), [(False, STALL_S), (True, BUSY_STALL_S)])
+@pytest.mark.parametrize(("pings", "seconds"), [(False, STALL_TIMEOUT_S), (True, BUSY_STALL_TIMEOUT_S)])
 def test_checkpoint_is_released_without_progress(sender, pings, seconds):
     kept, wire, state = sender.connect()
     for _ in range(int(seconds)):
@@ -72,7 +72,7 @@ def test_checkpoint_is_released_without_progress(sender, pings, seconds):
         sender.wait(1)
     assert state() is not None and sender.pins.receivers() == {"n2"}
     sender.wait(1)
-    assert state() is None and wire.closed and not sender.node.storage.undo.held_segments
+    assert state() is None and wire.closed and not sender.node.storage.undo.pinned_segments
     assert (kept.list_entry.row.state, kept.list_entry.row.reason) == (
         "waiting",
         f"no progress for {seconds + 1:.0f} s",
@@ -110,14 +110,14 @@ def test_released_checkpoint_is_not_shared_again(sender):
 def test_undo_records_are_released_when_all_receivers_have_them(sender):
     (first, _, _), (second, _, _) = sender.connect("a"), sender.connect("b")
     sender.pins.record_chunks_received(first)
-    assert sender.node.storage.undo.held_segments
+    assert sender.node.storage.undo.pinned_segments
     sender.pins.record_chunks_received(second)
-    assert not sender.node.storage.undo.held_segments
+    assert not sender.node.storage.undo.pinned_segments
 
 
 def test_unclaimed_checkpoint_is_reused_until_it_expires(sender):
     made = weakref.ref(sender.pins.choose("n2", 1, b""))
     sender.write()
     assert sender.pins.choose("n2", 1, b"") is made()
-    sender.wait(STALL_S + 1)
+    sender.wait(STALL_TIMEOUT_S + 1)
     assert made() is None

@@ -67,7 +67,7 @@ def in_use(heaps: HeapSet, slots, page: bytes) -> None:
         heap.refs[slot] = 1
         heap.digests[slot] = list(page_digest(page))
         heap.flags[slot] = HASHED
-    heap.rebuild()
+    heap.rebuild_free_lists()
 
 
 def test_slots_in_use_keep_their_digests(checkpoint, world):
@@ -97,7 +97,7 @@ def test_slots_used_by_the_committed_install_are_not_conflicts(checkpoint, world
     heap = again.heaps.get(PAGE)
     heap.retain(slots)
     heap.adopt(slots, digests)
-    heap.rebuild()
+    heap.rebuild_free_lists()
     assert again.store.open()
     assert (heap.refs[slots] == 2).all()
     again.store.discard()
@@ -181,7 +181,7 @@ def test_outdated_or_foreign_progress_file_never_yields_wrong_bytes(what, checkp
     """Another file says that pages lie where they don't: never wrong bytes, at worst a page that is repaired."""
     disk, other = interrupted(checkpoint, world), SimDisk(8)
     theirs = Receiver(other, world)
-    theirs.heaps.get(PAGE).ensure(200)
+    theirs.heaps.get(PAGE).ensure_free_slots(200)
     held = [theirs.heaps.get(PAGE).alloc() for _ in range(20)]  # so that slots differ
     theirs.run(checkpoint)
     assert held
@@ -194,7 +194,7 @@ def test_outdated_or_foreign_progress_file_never_yields_wrong_bytes(what, checkp
         for position, slot in enumerate(slots.tolist()):
             if slot != NO_SLOT:
                 assert heap.digests[slot].tobytes() == Columns.of(entries).digests[position].tobytes(), row
-                if heap.reread(slot):
+                if heap.reverify_slot(slot):
                     assert page_digest(heap.page(slot)) == Columns.of(entries).digests[position].tobytes()
 
 

@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from lastgood_server.cluster.consensus.seams import Base
-from lastgood_server.cluster.transfer.frames import FRAME_BYTES, FrameKind, InvalidTransferData, PageCodec
+from lastgood_server.cluster.transfer.frames import BASELINE_FRAME_BYTES, FrameKind, InvalidTransferData, PageCodec
 from lastgood_server.cluster.transfer.manifest import CHUNK_ROW, LEAF_ROW, build_manifest
 from lastgood_server.cluster.transfer.rate_limit import TokenBucket
 from lastgood_server.cluster.transfer.receiver import LOST_AFTER_MS, REQUESTS_MAX, FetchRequest, Phase, Receiver
@@ -64,7 +64,7 @@ class Shell:
 
     def connect(self, peer="p"):
         self.on(Receiver.link_up, peer, 0.0)
-        return self.on(Receiver.welcomed, FRAME_BYTES)
+        return self.on(Receiver.welcomed, BASELINE_FRAME_BYTES)
 
 
 class Peer(Shell):
@@ -98,7 +98,7 @@ class Peer(Shell):
         assert self.receiver.unverified_bytes <= 4 * FRAME
 
     def send_hello(self):
-        self.todo.append((Receiver.welcomed, FRAME_BYTES))
+        self.todo.append((Receiver.welcomed, BASELINE_FRAME_BYTES))
 
     def request_manifest(self, index_min, have):
         current = self.manifests[-1]

@@ -74,7 +74,7 @@ def test_checkpoint_retains_its_undo_records_but_not_later_ones(here: DurableNod
     numbers = np.flatnonzero(held.manifest.chunks["purpose"] == UNDO_CHUNK).tolist()
     assert numbers and sum(map(len, held.chunks.read(numbers))) > 8_000
     held.undo_hold = None
-    here.checkpointer.drop_undo()
+    here.checkpointer.drop_dead_undo_segments()
     assert undo.bytes_allocated < sizes[-1]
     with pytest.raises(Unavailable):
         held.chunks.read(numbers)

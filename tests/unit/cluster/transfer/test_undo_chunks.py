@@ -72,7 +72,7 @@ def test_whole_pages_within_before_images_are_located(tmp_path):
     before = {number: page_of(node, number) for number in range(64)}
     for offset, nbytes in ((3 * PAGE, PAGE), (5 * PAGE + 7, 100), (9 * PAGE + 1, 4 * PAGE), (20 * PAGE, 3 * PAGE)):
         node.apply(Tx("s", [(offset, memoryview(rng.randbytes(nbytes)))]), now_ms=2)
-    log = node.machine.registry.undo_book.log
+    log = node.machine.registry.undo_index.log
     frozen = node.machine.freeze(whole=True)
     chunks = list(
         undo_chunks(

@@ -9,7 +9,7 @@ from lastgood_server.node.log.commands import (
     OpenSessionOp,
     RefoundOp,
     RollbackOp,
-    Seat,
+    SessionRequestId,
     TakeSnapshotsOp,
     Tx,
 )
@@ -30,7 +30,7 @@ def test_recovery_keeps_data_and_advances_all_counters() -> None:
     rig.one(CreateSpaceOp("a"))
     session = rig.one(OpenSessionOp())
     assert isinstance(session, SessionDone)
-    before = rig.one(write(b"one", ident=Seat(session.session, 1, 1)))
+    before = rig.one(write(b"one", ident=SessionRequestId(session.session, 1, 1)))
     assert isinstance(before, TxDone)
     kept = rig.one(TakeSnapshotsOp(spaces=["a"], label="good"))
     assert isinstance(kept, SnapshotsDone)
@@ -38,7 +38,7 @@ def test_recovery_keeps_data_and_advances_all_counters() -> None:
     assert rig.one(RefoundOp("new")) == NoResult()
     assert rig.bytes_of("a") == b"two"
 
-    late = rig.one(write(b"old", ident=Seat(session.session, 2, 1)))
+    late = rig.one(write(b"old", ident=SessionRequestId(session.session, 2, 1)))
     assert isinstance(late, Refusal) and late.code == "gone"
     stale = rig.one(write(b"old", epoch=before.epoch))
     assert isinstance(stale, Refusal) and stale.code == "stale_epoch"

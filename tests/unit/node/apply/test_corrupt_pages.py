@@ -24,7 +24,7 @@ PAGE = 4096
 
 def three_pages() -> tuple[Rig, Rotter]:
     rig = Rig()
-    rig.machine.repairs = True
+    rig.machine.host_repairs_corruption = True
     rig.apply(CreateSpaceOp("a"), Tx("a", [(0, b"x" * 3 * PAGE)]), TakeSnapshotsOp(["a"]))
     rig.root(rig.machine.registry.by_name["a"].uid, 1)
     return rig, Rotter(rig.heaps)
@@ -109,7 +109,7 @@ def test_rollback_to_an_lvc_leaves_the_space_unchanged_while_waiting():
 
 def test_corrupt_page_halts_the_node_if_repairs_are_disabled():
     rig, rotter = three_pages()
-    rig.machine.repairs = False
+    rig.machine.host_repairs_corruption = False
     rotter.rot(*slot_of(rig, "a", 1), unread=False)
     with pytest.raises(LocalCorruption):
         rig.apply(Tx("a", [(PAGE, b"y")]))
@@ -129,7 +129,7 @@ def test_random_corruption_does_not_change_the_replicated_state(tmp_path, seed):
     random_log = WithoutShrinkingReplacements(seed).start()
     rng = Random(seed)
     node, twin = DurableNode(str(tmp_path / "a"), []), DurableNode(str(tmp_path / "b"), [])
-    node.machine.repairs = True
+    node.machine.host_repairs_corruption = True
     rotter, waited = Rotter(node.heaps), 0
 
     def apply(index: int, raw: bytes):
@@ -183,7 +183,7 @@ def test_repair_fails_if_the_disk_does_not_store_the_correct_bytes(monkeypatch):
     rig, rotter = three_pages()
     heap, slot = slot_of(rig, "a", 1)
     rotter.rot(heap, slot, unread=True)
-    assert not heap.reread(slot)
+    assert not heap.reverify_slot(slot)
     monkeypatch.setattr(heap, "stored", lambda slot: b"\0" * PAGE)
     with pytest.raises(SlotStillCorrupt, match=f"slot {slot}"):
         heap.restore({slot: b"x" * PAGE})

@@ -13,7 +13,7 @@ from lastgood_server.node.log.commands import (
     CreateSpaceOp,
     DeleteSpaceOp,
     LogOperation,
-    RecalledState,
+    RollbackTargetState,
     RecallSpacesOp,
     RollbackOp,
     StagePart,
@@ -64,7 +64,7 @@ def going_back(room: DiskReserve, pages: int) -> Any:
     """A space that changed one of its pages in each transaction since LVC 0."""
     slots = {"free_slots": 2, "used_slots": pages, "slots_left": 1 << 20, "slots_max": 1 << 20}
     heap = SimpleNamespace(**slots, page_size=4096, collect=lambda wanted: None)
-    window = SimpleNamespace(pages_since=lambda lvc: pages - lvc, retained={}, retained_by=None)
+    window = SimpleNamespace(pages_since=lambda lvc: pages - lvc, retained={}, bytes_retained_by=None)
     table = SimpleNamespace(leaves=dict.fromkeys(range(pages)))
     registry: Any = room.registry
     registry.by_name["a"] = SimpleNamespace(
@@ -88,7 +88,7 @@ def test_rollback_needs_disk_space_for_copied_pages(free: int, ballast: int, fit
 @pytest.mark.parametrize(
     "operation",
     [
-        RecallSpacesOp(1, [RecalledState(1, 2, 1, 100_000, [(0, BLOCK)])]),
+        RecallSpacesOp(1, [RollbackTargetState(1, 2, 1, 100_000, [(0, BLOCK)])]),
         StagePart(f"{ROLLBACK_STAGING_PREFIX}1", 0, [(0, BLOCK)]),
         Tx(f"{ROLLBACK_STAGING_PREFIX}1", [(0, BLOCK)]),
     ],

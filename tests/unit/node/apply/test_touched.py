@@ -50,7 +50,7 @@ def test_each_operation_reports_its_affected_spaces() -> None:
     rig = Rig()
     rig.apply(CreateSpaceOp("a"), CreateSpaceOp("b"))
     told: list[set[str] | None] = []
-    rig.machine.on_spaces(told.append)
+    rig.machine.set_space_listener(told.append)
     for operation, names in STEPS:
         rig.one(operation)
         assert told.pop() == names, operation
@@ -61,7 +61,7 @@ def test_expired_update_reports_that_any_space_may_have_changed() -> None:
     rig = Rig()
     rig.apply(CreateSpaceOp("a"), OpenUpdateOp("v2", 500, ["a"]))
     told: list[set[str] | None] = []
-    rig.machine.on_spaces(told.append)
+    rig.machine.set_space_listener(told.append)
     rig.now_ms += 1_000
     rig.one(Tick())
     assert told == [None] and rig.machine.space("a").state == "active"
@@ -72,7 +72,7 @@ def test_entry_reports_all_of_its_spaces_once(entries: int) -> None:
     rig = Rig()
     rig.apply(CreateSpaceOp("a"), CreateSpaceOp("b"))
     told: list[set[str] | None] = []
-    rig.machine.on_spaces(told.append)
+    rig.machine.set_space_listener(told.append)
     for _ in range(entries):
         rig.apply(Tx("a", WRITE), Tx("b", WRITE), Tx("a", WRITE))
     assert told == [{"a", "b"}] * entries

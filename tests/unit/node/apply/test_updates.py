@@ -231,7 +231,7 @@ def test_covered_keys_are_rolled_back_with_the_spaces(rig: Rig) -> None:
         KvStep("set", "x"),
     ]
     rig.one(KvOp(good))
-    before, index = values(), rig.machine.registry.kv.index_below("route/shop/")
+    before, index = values(), rig.machine.registry.kv.index_of_prefix("route/shop/")
     info = rig.one(OpenHeldUpdateOp("v2", DEADLINE_MS, keys="route/shop/"))
     assert info.parts == () and info.keys.rows == {}
     rig.one(ExtendUpdateOp(info.id, DEADLINE_MS, ["room-1"], fence=True))
@@ -244,7 +244,7 @@ def test_covered_keys_are_rolled_back_with_the_spaces(rig: Rig) -> None:
     ended = rig.one(AbortUpdateOp(info.id, reason="red"))
     assert (ended.keys.prefix, ended.keys.rows, ended.parts[0].rollback.verified) == ("route/shop/", {}, True)
     assert rig.bytes_of("room-1") == b"good room-1" and values() == before | {"x": (b"stays", 0)}
-    assert rig.machine.registry.kv.index_below("route/shop/") > index
+    assert rig.machine.registry.kv.index_of_prefix("route/shop/") > index
     told = [event.body for event in rig.machine.events(0, types=frozenset({"route.changed"}))]
     assert told == [
         {"service": "shop", "version": "v1", "reason": None},

@@ -8,7 +8,7 @@ import pytest
 
 from lastgood_server.chaos.sim.disk import SimDisk, SimFile
 from lastgood_server.node.checkpoint.ballast import Ballast
-from lastgood_server.node.checkpoint.ledger import RowIndex
+from lastgood_server.node.checkpoint.row_index import RowIndex
 from lastgood_server.node.checkpoint.recovery import load_checkpoint
 from lastgood_server.node.checkpoint.rows import CHECKPOINT_VERSION, LEAF, TABLES, unpack_leaf_ids
 from lastgood_server.node.checkpoint.store import CheckpointDiskFull, CheckpointStore
@@ -18,7 +18,7 @@ from lastgood_server.node.log.commands import (
     OpenSessionOp,
     PinSnapshotOp,
     RollbackOp,
-    Seat,
+    SessionRequestId,
     TakeSnapshotsOp,
     Tick,
     Tx,
@@ -350,7 +350,7 @@ def test_checkpoint_records_session_use_by_retry(tmp_path):
     log = []
     node = DurableNode(str(tmp_path / "n"), log)
     node.apply(CreateSpaceOp("a"), OpenSessionOp(), now_ms=1)
-    tx = Tx("a", [(0, memoryview(b"x"))], ident=Seat(1, 1, 1))
+    tx = Tx("a", [(0, memoryview(b"x"))], ident=SessionRequestId(1, 1, 1))
     node.apply(tx, now_ms=10)
     node.checkpoint()
     node.apply(tx, now_ms=8_000)
@@ -480,7 +480,7 @@ def test_history_read_restarts_after_install(tmp_path, monkeypatch):
     node.apply(CreateSpaceOp("a"), now_ms=1)
     for number in range(400):
         node.apply(Tx("a", [(10 * number, memoryview(b"x" * 300))]), now_ms=1)
-    slices = node.machine.version_reader.pin_version_slices("a", 100)
+    slices = node.machine.version_reader.pin_version_in_slices("a", 100)
     assert next(slices) is None
     image, undo = node.machine.freeze(whole=True), node.storage.undo
     for number, pieces in image.blobs.items():  # as a transfer does it: all records are written anew

@@ -21,9 +21,9 @@ from lastgood_server.node.checkpoint.rows import (
     TABLES,
     have_valid_checksums,
     pack_leaf,
-    seal,
+    append_checksum,
     unpack_leaf,
-    unseal,
+    verify_and_strip_checksum,
 )
 from lastgood_server.node.log.commands import (
     UNCOMPRESSED_MARKER,
@@ -40,7 +40,7 @@ from lastgood_server.node.log.commands import (
     ReplacePartsOp,
     RestoreSpaceOp,
     RollbackOp,
-    Seat,
+    SessionRequestId,
     StagePart,
     TakeSnapshotsOp,
     Tick,
@@ -73,7 +73,7 @@ def every_kind_of_row(folder: Path) -> DurableNode:
         Tx("a", [(0, memoryview(b"page 0")), (5000, memoryview(b"page 1"))], ident=Key("k", b"f" * 16)), now_ms=1_001
     )
     node.apply(TakeSnapshotsOp(["a"], label="base", pin="me"), now_ms=1_002)
-    node.apply(Tx("a", [(0, memoryview(b"PAGE"))], ident=Seat(1, 1, 1)), now_ms=1_003)
+    node.apply(Tx("a", [(0, memoryview(b"PAGE"))], ident=SessionRequestId(1, 1, 1)), now_ms=1_003)
     node.apply(RollbackOp("a", snapshot="1"), now_ms=1_004)
     node.apply(OpenUpdateOp("v2", 5_000, ["a"], epoch=2), now_ms=1_004)
     node.apply(AbortUpdateOp(1, "a", reason="red"), OpenUpdateOp("v3", 5_000, prefix="a"), now_ms=1_005)
@@ -181,7 +181,7 @@ def test_blob_row_with_holes_matches_golden_file(tmp_path):
     node.apply(*(CreateSpaceOp(name, policy={"undo_bytes": 0}) for name in "abcde"), now_ms=1)
     for names in ("abcde", "abcde", "ace"):
         node.apply(*(Tx(name, [(0, name.encode() * 10)]) for name in names), now_ms=2)
-    book = node.machine.registry.undo_book
+    book = node.machine.registry.undo_index
     book.move_blob(2, book.needed_parts(2))
     node.checkpoint()
     found = listing(node, ("blob",))
@@ -199,7 +199,7 @@ def test_leaf_matches_documented_layout(tmp_path):
     assert value[0] == 12 and value[1] == LZ4_BLOCK
     pages, block_bytes = int.from_bytes(value[2:4], "big"), int.from_bytes(value[4:8], "big")
     assert pages == 2 and len(value) == 8 + block_bytes + pages * 16 + 16
-    leaf = unpack_leaf(unseal("p", LEAF, key, stored), "p")
+    leaf = unpack_leaf(verify_and_strip_checksum("p", LEAF, key, stored), "p")
     assert leaf.page_size == 4096 and len(leaf.slots) == 2 and leaf.digest == value[-16:]
 
 
@@ -207,7 +207,7 @@ def test_incompressible_leaf_round_trips(tmp_path):
     disk = RealDisk()
     disk.makedirs(str(tmp_path / "h"))
     heap = HeapSet(disk, str(tmp_path / "h"), **HEAP_OPTIONS).get(4096)
-    heap.ensure(256)
+    heap.ensure_free_slots(256)
     noise = (tmp_path / "noise").read_bytes() if (tmp_path / "noise").exists() else disk.entropy(2048 + 1024)
     slots = b"".join(heap.alloc().to_bytes(4, "little") for _ in range(256))
     leaf = Leaf(heap, bytearray(noise[:2048] + slots + noise[2048:]), FROZEN)
@@ -269,10 +269,10 @@ def test_packed_space_matches_documented_layout(tmp_path):
 @settings(max_examples=200)
 @given(st.binary(max_size=20), st.binary(max_size=200), st.data())
 def test_row_checksum_detects_any_flipped_bit(key, value, data):
-    stored = bytearray(seal(key, value))
-    assert unseal("p", "t", key, bytes(stored)) == value
+    stored = bytearray(append_checksum(key, value))
+    assert verify_and_strip_checksum("p", "t", key, bytes(stored)) == value
     assert have_valid_checksums([key, key], [bytes(stored), bytes(stored)])
     stored[data.draw(st.integers(0, len(stored) - 1))] ^= 1 << data.draw(st.integers(0, 7))
     with pytest.raises(Corrupt):
-        unseal("p", "t", key, bytes(stored))
-    assert not have_valid_checksums([key, key], [seal(key, value), bytes(stored)])
+        verify_and_strip_checksum("p", "t", key, bytes(stored))
+    assert not have_valid_checksums([key, key], [append_checksum(key, value), bytes(stored)])

@@ -11,7 +11,7 @@ from lastgood_server.node.checkpoint.scrub import ScrubReport, heap_steps, journ
 from lastgood_server.node.checkpoint.verify import verify
 from lastgood_server.node.log.commands import CreateSpaceOp, TakeSnapshotsOp, Tx
 from lastgood_server.node.pages.heap import HASHED
-from lastgood_server.node.undo.record import without_holes
+from lastgood_server.node.undo.record import stored_pieces
 from lastgood_server.wal.disk import RealDisk
 from lastgood_server.wal.journal import JournalConfig, RaftJournal
 from tests.compat.random_log import RandomLog
@@ -122,10 +122,10 @@ def test_corrupt_undo_record_is_reported(node, tmp_path):
 
     run(undo_steps(lambda: book, node.storage.undo, report, damaged))
     assert (
-        not told and report.undo_records == sum(len([*without_holes(blob.pieces)]) for blob in book.blobs.values()) > 5
+        not told and report.undo_records == sum(len([*stored_pieces(blob.pieces)]) for blob in book.blobs.values()) > 5
     )
     number = sorted(book.blobs)[1]
-    position, size = next(iter(without_holes(book.blobs[number].pieces)))
+    position, size = next(iter(stored_pieces(book.blobs[number].pieces)))
     segment = Path(tmp_path / "n" / "undo" / f"{position >> 32:016x}.seg")
     flip(segment, (position & 0xFFFFFFFF) + 32 + size // 2)
     run(undo_steps(lambda: book, node.storage.undo, report, damaged))

@@ -50,7 +50,7 @@ from lastgood_server.node.log.commands import (
     PrepareSpacesOp,
     PurgeOp,
     RaiseLevel,
-    RecalledState,
+    RollbackTargetState,
     RecallOp,
     RecallSpacesOp,
     Replacement,
@@ -60,7 +60,7 @@ from lastgood_server.node.log.commands import (
     RollbackKvOp,
     RollbackOp,
     RollbackSpacesOp,
-    Seat,
+    SessionRequestId,
     SetPolicyOp,
     StagePart,
     TakeOverOp,
@@ -72,7 +72,7 @@ from lastgood_server.node.log.commands import (
     configuration_of,
     decode_command,
     encode_command,
-    level_of,
+    required_build_of,
     retry_key,
 )
 from lastgood_server.node.log.levels import TAIL_UNDO_RECORDS, Build
@@ -80,7 +80,7 @@ from lastgood_server.node.log.members import Configuration, MemberRecord
 from lastgood_server.node.log.results import EventRecord
 from lastgood_server.node.pages.damage import LocalCorruption
 from lastgood_server.node.pages.digest import leaf_digest, page_digest, root_digest, zero_leaf_digest
-from lastgood_server.node.undo.record import KEEPS_TAIL, ROLLBACK, SETS_SIZE, TX, decode_record
+from lastgood_server.node.undo.record import HAS_TRUNCATED_TAIL, ROLLBACK, SETS_SIZE, TX, decode_record
 from tests.unit.node.rig import Rig
 
 CONFIGURATION = Configuration(
@@ -102,7 +102,7 @@ def every_operation() -> bytes:
         InitCluster("c-1", {"n1": "aa", "n2": "bb"}, {"keys_max": 10}),
         CreateSpaceOp("a", Key("key", b"\x01" * 16), 4096, 100, {"ring": 3, "ttl_s": None, "dirty_ratio": 0.5}),
         CreateSpaceOp("b", from_space="a", from_snapshot="@v1", label="begun"),
-        Tx("a", [(5, b"bytes"), (70_000, b"\x00\xff")], Seat(1, 2, 1), 1, 0, (1, 1, 0), {3: 0}, 9000, "mine", "up", 1),
+        Tx("a", [(5, b"bytes"), (70_000, b"\x00\xff")], SessionRequestId(1, 2, 1), 1, 0, (1, 1, 0), {3: 0}, 9000, "mine", "up", 1),
         StagePart("up", 0, [(1, b"part")]),
         TakeSnapshotsOp(["a", "b"], None, Key("k2", b"\x02" * 16), "v1", "full", 5000, "default", 1),
         TakeSnapshotsOp(prefix="a"),
@@ -148,7 +148,7 @@ def update_operations() -> bytes:
     operations = [
         OpenUpdateOp("v2", 5000, ["a", "b"], None, Key("k", b"\x05" * 16)),
         OpenUpdateOp("v2", 5000, prefix="room-", epoch=3),
-        ConfirmUpdateOp(7, "a", Seat(1, 2, 1), 3),
+        ConfirmUpdateOp(7, "a", SessionRequestId(1, 2, 1), 3),
         AbortUpdateOp(7, None, None, None, "health check is red"),
     ]
     return encode_command(operations, stamp_ms=1, wall_ms=2)
@@ -185,7 +185,7 @@ def test_bulk_operation_encoding_is_stable():
         RollbackSpacesOp("update:7", "room-", True, ident, "why", "room-", steps),
         RollbackSpacesOp("@good"),
         BulkSnapshotOp("room-", 7),
-        RecallSpacesOp(9, [RecalledState(6, 8, 5, 4, [(2, memoryview(b"ab"))])], "part", 1),
+        RecallSpacesOp(9, [RollbackTargetState(6, 8, 5, 4, [(2, memoryview(b"ab"))])], "part", 1),
         RollbackSpacesOp("then", "room-", then=PastMoment(9, 7, 8)),
         AbsenceOp("n3", 63_000, "refused"),
     ]
@@ -218,7 +218,7 @@ def test_partial_replacement_encoding_is_stable():
 def test_owner_operation_encoding_is_stable():
     operations = [
         TakeOverOp("a", WithCaller("ci"), 7, leave=True),
-        OwnedTx("a", [(5, memoryview(b"new"))], Seat(3, 4, 2), 7, size=9, owner=7),
+        OwnedTx("a", [(5, memoryview(b"new"))], SessionRequestId(3, 4, 2), 7, size=9, owner=7),
         OwnedAdoptOp("a", "b", "@v1", WithCaller("ci"), 7, owner=7),
     ]
     raw = encode_command(operations, stamp_ms=1, wall_ms=2)
@@ -284,7 +284,7 @@ def test_key_undo_encoding_is_stable():
 def test_caller_encoding_is_stable():
     operations = [
         RollbackOp("a", "@v1", ident=WithCaller("operators", Key("k", b"\x07" * 16))),
-        DeleteSpaceOp("a", WithCaller("ci", Seat(1, 2, 1))),
+        DeleteSpaceOp("a", WithCaller("ci", SessionRequestId(1, 2, 1))),
         DeleteSpaceOp("b", WithCaller("ci")),
     ]
     raw = encode_command(operations, stamp_ms=1, wall_ms=2)
@@ -294,7 +294,7 @@ def test_caller_encoding_is_stable():
 
 def test_author_encoding_is_stable():
     operations = [
-        Tx("a", [(0, memoryview(b"ab"))], ident=Authored(7, Seat(1, 2, 1))),
+        Tx("a", [(0, memoryview(b"ab"))], ident=Authored(7, SessionRequestId(1, 2, 1))),
         RollbackOp("a", "@v1", ident=Authored(Author("ann", "shop 1.2", "10.0.0.7"), Key("k", b"\x07" * 16))),
         DeleteSpaceOp("b", Authored(Author(None, "curl/8.5", "::1"))),
     ]
@@ -329,8 +329,8 @@ def test_raise_level_encoding_is_stable():
     raw = encode_command([raised], stamp_ms=1, wall_ms=2)
     golden("command-level.bin", raw)
     assert raw[1] == 2, "a build that can't do the level finds it by its header"
-    assert decode_command(raw).operations == [raised] and level_of(raw) == raised.build
-    assert level_of(every_operation()) is None and configuration_of(raw) is None
+    assert decode_command(raw).operations == [raised] and required_build_of(raw) == raised.build
+    assert required_build_of(every_operation()) is None and configuration_of(raw) is None
     for wrong in (raw[:1] + b"\0" + raw[2:], encode_command([raised, Tick()], stamp_ms=1, wall_ms=2)):
         with pytest.raises(BadCommand):
             decode_command(wrong)
@@ -351,7 +351,7 @@ def records() -> list[memoryview]:
     rig.apply(Tx("a", [(4092, b"abcdefghij"), (0, b"x")], size=4094, tx_id="mine"))
     rig.apply(RollbackOp("a", snapshot="1"))
     registry = rig.machine.registry
-    return [registry.undo_book.read_raw(registry.by_name["a"].window, lvc) for lvc in (1, 2, 3)]
+    return [registry.undo_index.read_raw(registry.by_name["a"].window, lvc) for lvc in (1, 2, 3)]
 
 
 def test_undo_record_encoding_is_stable():
@@ -375,15 +375,15 @@ def test_truncated_tail_undo_record_encoding_is_stable():
     rig = Rig(level=1)
     rig.one(RaiseLevel(Build(TAIL_UNDO_RECORDS, "")))
     rig.apply(CreateSpaceOp("a"), Tx("a", [(0, b"0123456789")]), Tx("a", [(1, b"ab")], size=5))
-    raw = rig.machine.registry.undo_book.read_raw(rig.machine.registry.by_name["a"].window, 2)
+    raw = rig.machine.registry.undo_index.read_raw(rig.machine.registry.by_name["a"].window, 2)
     golden("undo-record-tail.bin", bytes(raw))
     record = decode_record(raw)
-    assert (record.head.flags, record.head.seq, record.head.seq_stop) == (SETS_SIZE | KEEPS_TAIL, 2, 4)
+    assert (record.head.flags, record.head.seq, record.head.seq_stop) == (SETS_SIZE | HAS_TRUNCATED_TAIL, 2, 4)
     assert [(image.offset, image.length, bytes(image.before)) for image in record.ranges] == [
         (1, 2, b"12"),
         (5, 5, b"56789"),
     ]
-    assert record.written == record.ranges[:1]
+    assert record.written_ranges == record.ranges[:1]
 
 
 def test_an_undo_record_of_another_version_is_refused():
@@ -446,7 +446,7 @@ if __name__ == "__main__":
 def test_archive_block_encoding_is_stable():
     """Compressed bytes depend on the library's version, so the file has the four parts before compression."""
     rig = Rig(level=1)
-    follower = rig.undo.follow(0)
+    follower = rig.undo.open_cursor(0)
     rig.one(RaiseLevel(Build(TAIL_UNDO_RECORDS, "")))
     rig.apply(CreateSpaceOp("a"), Tx("a", [(0, b"0123456789")], tx_id="first"))
     rig.now_ms += 1_500
@@ -456,7 +456,7 @@ def test_archive_block_encoding_is_stable():
         gatherer.read(extent)
     (uid,) = gatherer.uids()
     entries = [BlockRun(uid, 0, 4, 2, b"0123456789"), BlockRun(uid + 7, 9, 0, 1, b"thinned")]
-    changes = gatherer.of(uid, uid)
+    changes = gatherer.records_between(uid, uid)
     changes = make_draft(
         Run.of(changes.metadata, 0), changes, b"0123456789", has_images=True, prefix_bytes=4096
     ).records

@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from lastgood_server.node.checkpoint.recovery import open_storage
-from lastgood_server.node.checkpoint.rows import HEADER_KEY, STATE, CheckpointHeader, unseal
+from lastgood_server.node.checkpoint.rows import HEADER_KEY, STATE, CheckpointHeader, verify_and_strip_checksum
 from lastgood_server.node.log.commands import Audit, CreateSpaceOp, RaiseLevel
 from lastgood_server.node.log.levels import FIRST_BUILD, LEVEL, Build, NewerLevel
 from lastgood_server.node.log.limits import SPACES_MAX, StateLimits
@@ -34,7 +34,7 @@ def raised(folder: Path, build: Build = SECOND) -> DurableNode:
 
 def head(node: DurableNode) -> bytes:
     store = node.storage.store
-    return bytes(unseal(store.path, STATE, HEADER_KEY, store.get(STATE, HEADER_KEY) or b""))
+    return bytes(verify_and_strip_checksum(store.path, STATE, HEADER_KEY, store.get(STATE, HEADER_KEY) or b""))
 
 
 def files(folder: Path) -> dict[str, str]:

@@ -19,7 +19,7 @@ SLOTS = 700  # of which the heap gives out the last ones, or the first ones: the
 def heap() -> Heap:
     """Held slots, each with bytes of its own; none has been read since open."""
     heap, rng = make_heap(), Random(3)
-    heap.ensure(SLOTS)
+    heap.ensure_free_slots(SLOTS)
     for slot in heap.take(SLOTS).tolist():
         heap.view[slot * PAGE : (slot + 1) * PAGE] = page = rng.randbytes(PAGE)
         heap.adopt(np.array([slot], np.uint32), np.frombuffer(page_digest(page), np.uint8).reshape(1, 16))
@@ -48,7 +48,7 @@ def test_batch_verification_finds_exactly_the_corrupt_slots(heap: Heap, count: i
 
 
 def test_unreadable_sector_affects_only_its_page(heap: Heap, monkeypatch: pytest.MonkeyPatch) -> None:
-    read, slots = heap.stored, np.array(held(heap), np.uint32)
+    read, slots = heap.read_slots, np.array(held(heap), np.uint32)
     lost = int(slots[77])
     monkeypatch.setattr(heap, "stored", lambda slot, count=1: b"" if slot <= lost < slot + count else read(slot, count))
     assert slots[~verify_slots(heap, slots)].tolist() == [lost]

@@ -14,7 +14,7 @@ from lastgood_server.node.log.commands import (
     OpenUpdateOp,
     PastMoment,
     PrepareSpacesOp,
-    RecalledState,
+    RollbackTargetState,
     RecallSpacesOp,
     Replacement,
     RestoreSpaceOp,
@@ -76,10 +76,10 @@ class World:
     ) -> SpacesRolledBack | Refusal:
         """As the leader does it; what it was is taken from `was`."""
         rig, machine = self.rig, self.rig.machine
-        counter = run_to_completion(machine.rollback_reader.counter_slices(at_ms))
+        counter = run_to_completion(machine.rollback_reader.find_counter_in_slices(at_ms))
         snapshot_index = rig.one(BulkSnapshotOp(prefix, counter)).index
         between()
-        since = run_to_completion(machine.rollback_reader.changed_since_slices(prefix, at_ms, counter, snapshot_index))
+        since = run_to_completion(machine.rollback_reader.find_changed_spaces_in_slices(prefix, at_ms, counter, snapshot_index))
         if isinstance(since, Refusal):
             return since
         take, small, packed = machine.registry.bulk.snapshot_at_index(snapshot_index), [], []
@@ -92,7 +92,7 @@ class World:
             writes = [(0, memoryview(text))] if text else []
             if self.rng.random() < 0.2:
                 rig.one(StagePart("large", 0, writes))
-                large = RecallSpacesOp(snapshot_index, [RecalledState(space.uid, base, 0, len(text), [])], "large", 1)
+                large = RecallSpacesOp(snapshot_index, [RollbackTargetState(space.uid, base, 0, len(text), [])], "large", 1)
                 assert isinstance(rig.one(large), NoResult)
             elif self.rng.random() < self.packs:
                 pages = [text[at : at + 4096].ljust(4096, b"\0") for at in range(0, len(text), 4096)]
@@ -100,7 +100,7 @@ class World:
                 numbers = tuple(range(len(pages)))
                 packed.append(Replacement(space.uid, base, 0, len(text), numbers, pack_pages(pages), undone))
             else:
-                small.append(RecalledState(space.uid, base, 0, len(text), writes))
+                small.append(RollbackTargetState(space.uid, base, 0, len(text), writes))
         if packed:
             between()  # who has changed since that was worked out waits no more
             assert isinstance(rig.one(PrepareSpacesOp(snapshot_index, packed, {4096: 1_000})), NoResult)
@@ -215,14 +215,14 @@ def test_scan_yields_for_each_space_that_it_may_unpack() -> None:
     rig = Rig()
     names = [f"a{number}" for number in range(300)]
     rig.apply(*map(CreateSpaceOp, names))
-    counter, at_ms = rig.machine.registry.counter, rig.now_ms + WALL_MS
+    counter, at_ms = rig.machine.registry.epoch_counter, rig.now_ms + WALL_MS
     rig.now_ms += 60_000
     rig.apply(*[Tx(name, [(0, memoryview(b"x"))]) for name in names])
     snapshot_index = rig.one(BulkSnapshotOp("a", counter)).index
-    found = run_to_completion(rig.machine.rollback_reader.changed_since_slices("a", at_ms, counter, snapshot_index))
-    *pieces, told = rig.machine.rollback_reader.past_states_slices(found.changed, at_ms, snapshot_index)
+    found = run_to_completion(rig.machine.rollback_reader.find_changed_spaces_in_slices("a", at_ms, counter, snapshot_index))
+    *pieces, told = rig.machine.rollback_reader.find_past_states_in_slices(found.changed, at_ms, snapshot_index)
     assert sorted(found.changed) == sorted(names) and len(pieces) >= len(names)
-    assert {(one.base, one.lvc, one.size) for one in told.older_states} == {(1, 0, 0)} and told.processed_count == len(
+    assert {(one.base_lvc, one.lvc, one.size) for one in told.older_states} == {(1, 0, 0)} and told.processed_count == len(
         names
     )
 
@@ -272,7 +272,7 @@ def test_space_with_pending_rollback_counts_once_towards_the_limit(monkeypatch: 
     monkeypatch.setattr(sinces, "CHANGED_SPACES_MAX", len(names))
     assert rig.machine.registry.bulk.pending
     found = run_to_completion(
-        rig.machine.rollback_reader.changed_since_slices("a", at_ms, rig.machine.registry.counter, 0)
+        rig.machine.rollback_reader.find_changed_spaces_in_slices("a", at_ms, rig.machine.registry.epoch_counter, 0)
     )
     assert sorted(found.changed) == sorted(names)
 
@@ -289,7 +289,7 @@ def test_prepared_states_survive_a_restart(tmp_path, waits: bool) -> None:
         then = Replacement(uid, 2, 1, 4, (0,), pack_pages([b"good".ljust(4096, b"\0")]), 1)
         node.apply(PrepareSpacesOp(taken.index, [then], {4096: 2}), now_ms=3_000)
     else:
-        then = RecalledState(uid, 2, 1, 4, [(0, memoryview(b"good"))])
+        then = RollbackTargetState(uid, 2, 1, 4, [(0, memoryview(b"good"))])
         node.apply(RecallSpacesOp(taken.index, [then]), now_ms=3_000)
     node.checkpoint()
     twin = DurableNode(str(tmp_path / "twin"), list(node.log), limits=StateLimits(update_spaces_max=1))
@@ -353,7 +353,7 @@ def test_scan_finds_pending_rollback_when_an_earlier_one_completes_meanwhile() -
     rig.apply(RollbackSpacesOp("@x", "a"), RollbackSpacesOp("@x", "b"))
     assert len(registry.bulk.pending) == 2
 
-    scan = sinces.find_changed_since(registry, "b", at_ms, registry.counter, 0, allow_empty=False)
+    scan = sinces.find_changed_since(registry, "b", at_ms, registry.epoch_counter, 0, allow_empty=False)
     assert next(scan) is None
     while len(registry.bulk.pending) == 2:
         rig.one(Tick())

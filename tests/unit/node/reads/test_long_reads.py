@@ -67,7 +67,7 @@ def drive(rig: Rig, slices, between=None):
 def test_older_state_is_unaffected_by_concurrent_changes(rig: Rig) -> None:
     lvc, chance = rig.machine.space("a").lvc - 200, random.Random(8)
     expected = rig.bytes_of("a", at_lvc=lvc)
-    pinned, count = drive(rig, rig.machine.version_reader.pin_version_slices("a", lvc), lambda: write(rig, chance))
+    pinned, count = drive(rig, rig.machine.version_reader.pin_version_in_slices("a", lvc), lambda: write(rig, chance))
     assert isinstance(pinned, PinnedVersion)
     assert count > 3
     assert (pinned.lvc, pinned.read(0, pinned.size)) == (lvc, expected)
@@ -76,7 +76,7 @@ def test_older_state_is_unaffected_by_concurrent_changes(rig: Rig) -> None:
 
 def test_read_is_refused_if_a_needed_record_is_dropped(rig: Rig) -> None:
     lvc, chance = rig.machine.space("a").lvc - WRITES + 20, random.Random(9)
-    slices = rig.machine.version_reader.pin_version_slices("a", lvc)
+    slices = rig.machine.version_reader.pin_version_in_slices("a", lvc)
     found, _ = drive(rig, slices, lambda: [write(rig, chance) for _ in range(20)])
     assert isinstance(found, Refusal)
     assert found.code == "outside_window"
@@ -86,13 +86,13 @@ def test_read_of_a_restorable_space_completes_after_its_deletion(rig: Rig) -> No
     lvc = rig.machine.space("a").lvc - 200
     expected = rig.bytes_of("a", at_lvc=lvc)
     version, _ = drive(
-        rig, rig.machine.version_reader.pin_version_slices("a", lvc), lambda: rig.one(DeleteSpaceOp("a"))
+        rig, rig.machine.version_reader.pin_version_in_slices("a", lvc), lambda: rig.one(DeleteSpaceOp("a"))
     )
     assert version.read(0, version.size) == expected
 
 
 def test_space_purged_during_a_read_is_not_found(rig: Rig) -> None:
-    slices = rig.machine.version_reader.pin_version_slices("a", rig.machine.space("a").lvc - 200)
+    slices = rig.machine.version_reader.pin_version_in_slices("a", rig.machine.space("a").lvc - 200)
     found, _ = drive(rig, slices, lambda: rig.one(DeleteCopyOp("a")))
     assert isinstance(found, Refusal)
     assert found.code == "not_found"
@@ -102,10 +102,10 @@ def test_dry_run_and_diff_use_the_state_at_their_start(rig: Rig) -> None:
     chance = random.Random(10)
     to_lvc = RollbackOp("a", to_lvc=rig.machine.space("a").lvc - 100)
     expected = rig.machine.dry_run(to_lvc), rig.machine.diff("a", "1", "live")
-    first, count = drive(rig, rig.machine.rollback_reader.dry_run_slices(to_lvc), lambda: write(rig, chance))
+    first, count = drive(rig, rig.machine.rollback_reader.dry_run_in_slices(to_lvc), lambda: write(rig, chance))
     assert (first, count > 3) == (expected[0], True)
     rig2 = rig.machine.diff("a", "1", "live")
-    second, _ = drive(rig, rig.machine.version_reader.diff_slices("a", "1", "live"), lambda: write(rig, chance))
+    second, _ = drive(rig, rig.machine.version_reader.diff_refs_in_slices("a", "1", "live"), lambda: write(rig, chance))
     assert second == rig2
 
 
@@ -117,7 +117,7 @@ def test_versions_are_listed_newest_first() -> None:
     rig.one(RollbackOp("a", to_lvc=4))
 
     def listed(**asked):
-        return drive(rig, rig.machine.version_reader.version_slices("a", **asked))[0]
+        return drive(rig, rig.machine.version_reader.list_versions_in_slices("a", **asked))[0]
 
     top, *writes = listed()
     assert (top.lvc, top.kind, top.to_lvc, top.bytes, top.size) == (7, "rollback", 4, 0, 10)
@@ -131,21 +131,21 @@ def test_versions_are_listed_newest_first() -> None:
 
 def test_version_list_ends_at_concurrently_dropped_records(rig: Rig) -> None:
     newest, chance = rig.machine.space("a").lvc, random.Random(11)
-    found, _ = drive(rig, rig.machine.version_reader.version_slices("a", limit=1000), lambda: write(rig, chance))
+    found, _ = drive(rig, rig.machine.version_reader.list_versions_in_slices("a", limit=1000), lambda: write(rig, chance))
     assert [row.lvc for row in found] == list(range(newest, newest - len(found), -1))
     assert 100 < len(found) < WRITES
-    slices = rig.machine.version_reader.version_slices("a")
+    slices = rig.machine.version_reader.list_versions_in_slices("a")
     assert next(slices) is None
     rig.one(DeleteCopyOp("a"))
     assert len(drive(rig, slices)[0]) == 1
-    assert drive(rig, rig.machine.version_reader.version_slices("a"))[0].code == "not_found"
+    assert drive(rig, rig.machine.version_reader.list_versions_in_slices("a"))[0].code == "not_found"
 
 
 def test_abandoned_read_releases_its_slots(rig: Rig) -> None:
     heap = rig.machine.registry.by_name["a"].heap
     heap.collect()
     before = heap.free_slots
-    slices = rig.machine.version_reader.pin_version_slices("a", rig.machine.space("a").lvc - 200)
+    slices = rig.machine.version_reader.pin_version_in_slices("a", rig.machine.space("a").lvc - 200)
     for _ in range(3):
         assert next(slices) is None
     del slices
@@ -204,9 +204,9 @@ def test_freezing_a_table_after_a_rollback_runs_in_slices(then) -> None:
 @pytest.mark.parametrize(
     "begin",
     [
-        lambda machine: machine.version_reader.pin_version_slices("a", machine.space("a").lvc),
-        lambda machine: machine.version_reader.diff_slices("a", "1", "live"),
-        lambda machine: machine.rollback_reader.dry_run_slices(RollbackOp("a", snapshot="1")),
+        lambda machine: machine.version_reader.pin_version_in_slices("a", machine.space("a").lvc),
+        lambda machine: machine.version_reader.diff_refs_in_slices("a", "1", "live"),
+        lambda machine: machine.rollback_reader.dry_run_in_slices(RollbackOp("a", snapshot="1")),
     ],
     ids=["past", "difference", "dry run"],
 )
@@ -218,9 +218,9 @@ def test_reads_after_a_rollback_run_in_slices(begin) -> None:
     rig.one(RollbackOp("a", snapshot="1"))
     registry = rig.machine.registry
     space, slices = registry.by_name["a"], begin(rig.machine)
-    left = len(space.table.stamped)
+    left = len(space.table.stamped_leaves)
     next(slices)
-    assert 0 < left - len(space.table.stamped) <= BATCH_LEAVES
+    assert 0 < left - len(space.table.stamped_leaves) <= BATCH_LEAVES
     space.interval_due_ms = 2000
     registry.set_timer(2000, SNAPSHOT_INTERVAL, space.uid)
     steps: list[int] = []
@@ -233,7 +233,7 @@ def test_diff_of_many_leaves_runs_in_slices() -> None:
     rig = scattered()
     rig.one(TakeSnapshotsOp(["a"]))
     rig.one(Tx("a", [(n << 20, memoryview(b"new")) for n in range(LEAVES)]))
-    found, count = drive(rig, rig.machine.version_reader.diff_slices("a", "1", "live"))
+    found, count = drive(rig, rig.machine.version_reader.diff_refs_in_slices("a", "1", "live"))
     assert found.pages_changed == LEAVES
     assert count > found.pages_changed // BATCH_LEAVES
 
@@ -255,7 +255,7 @@ def test_undoing_a_large_transaction_runs_in_slices() -> None:
     for block in (before, bytes(LARGE)):
         staged(made, block)
         made.one(Tx("a", [], stage="s", stage_parts=3))
-    pinned, count = drive(made, made.machine.version_reader.pin_version_slices("a", 1))
+    pinned, count = drive(made, made.machine.version_reader.pin_version_in_slices("a", 1))
     assert pinned.read(0, LARGE) == before
     assert count > LARGE >> 20
     steps: list[int] = []
@@ -279,7 +279,7 @@ def test_large_staged_commit_appends_its_undo_record_in_pieces() -> None:
         appends.append(len(job_steps))
         return plain(record, content)
 
-    made.machine.registry.undo_book.log.append = append  # type: ignore[method-assign]
+    made.machine.registry.undo_index.log.append = append  # type: ignore[method-assign]
     made.apply_raw(encode_command([Tx("a", [], stage="s", stage_parts=3)], stamp_ms=2000, wall_ms=0), job_steps)
     assert len(appends) == LARGE // SLICE_BYTES + 1
     assert len(set(appends)) > 1, "all in one step"
@@ -292,7 +292,7 @@ def test_history_read_does_not_use_disk_space_reserved_for_writes(rig: Rig) -> N
     """It took all that was left, for good, and every write after it was refused."""
     heap, lvc = rig.machine.registry.by_name["a"].heap, rig.machine.space("a").lvc - 200
     heap.collect()
-    heap.ensure(300)
+    heap.ensure_free_slots(300)
     taken = heap.take(heap.free_slots)
     slots, rig.disk.capacity_bytes = heap.slots, rig.disk.used_bytes() + SPARE_BYTES
     for found in (rig.machine.read("a", 0, 8, at_lvc=lvc), rig.machine.dry_run(RollbackOp("a", to_lvc=lvc))):
@@ -316,15 +316,15 @@ def purge(rig: Rig) -> None:
 @pytest.mark.parametrize(
     "begin",
     [
-        pytest.param(lambda machine, _: machine.version_reader.steps_back_slices("a", 1, 8), id="steps back"),
+        pytest.param(lambda machine, _: machine.version_reader.read_reverse_deltas_in_slices("a", 1, 8), id="steps back"),
         pytest.param(lambda machine, _: machine.version_reader.version_slices("a"), id="versions"),
-        pytest.param(lambda machine, _: machine.version_reader.pin_version_slices("a", 2), id="old state"),
-        pytest.param(lambda machine, ms: machine.version_reader.lvc_at_slices("a", ms, "n1"), id="version at a time"),
+        pytest.param(lambda machine, _: machine.version_reader.pin_version_in_slices("a", 2), id="old state"),
+        pytest.param(lambda machine, ms: machine.version_reader.find_lvc_at_time_in_slices("a", ms, "n1"), id="version at a time"),
         pytest.param(
             lambda machine, ms: changed_since.find_changed_since(machine.registry, "", ms, 99, 0, True), id="changes"
         ),
         pytest.param(
-            lambda machine, _: machine.rollback_reader.dry_run_slices(RollbackOp("a", to_lvc=2)), id="dry run"
+            lambda machine, _: machine.rollback_reader.dry_run_in_slices(RollbackOp("a", to_lvc=2)), id="dry run"
         ),
     ],
 )

@@ -36,7 +36,7 @@ def test_small_read_matches_the_pinned_version(packed):
         seen = {name: (one := peek_live(registry, name), one.read(0, one.size)) for name in names}
         assert (registry.spaces.packed(registry.spaces.uids[kept]) is not None) == packed
         for name, small in found.items():
-            pinned = pin_live(registry, name, for_long=True)
+            pinned = pin_live(registry, name, freeze=True)
             one, content = seen[name]
             assert (content, one.epoch, one.lvc) == (pinned.read(0, pinned.size), pinned.epoch, pinned.lvc)
             assert small in (None, SmallSpace(pinned.read(0, pinned.size), pinned.uid, pinned.epoch, pinned.lvc))

@@ -25,13 +25,13 @@ def test_spaces_sort_by_name_size_and_last_change(objects_max: int, monkeypatch:
         rig.one(Tx(name, [(0, b"x" * size)]))
     assert (objects_max == 0) == (len(rig.machine.registry.spaces.objects) < 3), "some are packed, or none"
     machine = rig.machine
-    assert last(machine.ordered_slices("", "name")).names == ["hall", "room-a", "room-b", "room-c", "room-d"]
-    assert last(machine.ordered_slices("", "changed")).names == ["room-a", "hall", "room-c", "room-d", "room-b"]
-    assert last(machine.ordered_slices("room", "size")).names == ["room-c", "room-a", "room-d", "room-b"]
+    assert last(machine.sort_names_in_slices("", "name")).names == ["hall", "room-a", "room-b", "room-c", "room-d"]
+    assert last(machine.sort_names_in_slices("", "changed")).names == ["room-a", "hall", "room-c", "room-d", "room-b"]
+    assert last(machine.sort_names_in_slices("room", "size")).names == ["room-c", "room-a", "room-d", "room-b"]
     monkeypatch.setattr(space_lists, "RANKED_MAX", 2)
-    assert last(machine.ordered_slices("", "size")) == (["room-c", "hall"], 5)
+    assert last(machine.sort_names_in_slices("", "size")) == (["room-c", "hall"], 5)
     rig.one(DeleteSpaceOp("room-c"))
-    found = last(machine.list_row_slices(["room-a", "room-b", "room-c", "hall"]))
+    found = last(machine.build_list_rows_in_slices(["room-a", "room-b", "room-c", "hall"]))
     assert [(one.record.name, one.record.size) for one in found] == [("room-a", 3), ("room-b", 0), ("hall", 4)]
     assert found[1].changed_ms is None and found[0].changed_ms - found[2].changed_ms == 1_000
 
@@ -42,4 +42,4 @@ def test_numbers_in_names_sort_by_value(monkeypatch: pytest.MonkeyPatch) -> None
     wanted = ["room", "room-2", "room-2-9", "room-2-10", "room-003", "room-10", "room-a", "room-a1", "room-a10", "shop"]
     for name in sorted(wanted):
         rig.one(CreateSpaceOp(name))
-    assert last(rig.machine.ordered_slices("", "name")) == (wanted, len(wanted))
+    assert last(rig.machine.sort_names_in_slices("", "name")) == (wanted, len(wanted))

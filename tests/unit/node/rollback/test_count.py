@@ -7,7 +7,7 @@ import random
 import pytest
 
 from lastgood_server.node.log.commands import CreateSpaceOp, RecallOp, RollbackOp, TakeSnapshotsOp, Tx
-from lastgood_server.node.rollback.count import rolled_back
+from lastgood_server.node.rollback.count import rolled_back_versions
 from tests.unit.node.rig import Rig
 
 
@@ -45,5 +45,5 @@ def test_a_rollback_to_a_version_that_the_space_never_had_counts_as_a_change() -
     rig = Rig()
     rig.apply(CreateSpaceOp("a"), CreateSpaceOp("older", label="then"))
     rig.one(RecallOp("a", "older", "@then", lvc=2))
-    assert rolled_back(rig.machine.registry.by_name["a"], 1) == []
+    assert rolled_back_versions(rig.machine.registry.by_name["a"], 1) == []
     assert rig.one(RollbackOp("a", to_lvc=0)).undone == 1

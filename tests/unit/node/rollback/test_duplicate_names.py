@@ -42,7 +42,7 @@ def test_the_space_with_the_newest_epoch_keeps_the_name(
         node.apply(ops.RaiseLevel(Build(DELETION_HISTORY, "0.4.0")), now_ms=9)
         registry = node.machine.registry
         assert list(registry.visible_names_from("", "")) == ["a"]
-        assert (registry.by_name["a"].uid, [uid for _, uid, _ in registry.gone]) == (living, deleted)
+        assert (registry.by_name["a"].uid, [uid for _, uid, _ in registry.deleted_spaces]) == (living, deleted)
         states.append(everything(node))
         assert roll_back(node, counter=0, now_ms=10).made == 1  # deleting both halted the node
         node.close()

@@ -375,7 +375,7 @@ def test_abort_restores_spaces_deleted_during_the_update(rig: Rig) -> None:
     assert contents(rig) == [b"old"] * 3
     told = [(event.type, event.space) for event in rig.machine.events(0, limit=100) if event.type[:6] == "space."]
     assert told == [("space.deleted", "a1"), ("space.deleted", "a2"), ("space.restored", "a1")]
-    assert rig.machine.registry.covered_bytes == 0 and not rig.machine.registry.covered
+    assert rig.machine.registry.covered_bytes == 0 and not rig.machine.registry.covered_deletions
 
 
 @pytest.mark.parametrize("many", [0, 1_024])
@@ -414,7 +414,7 @@ def test_space_deleted_during_a_confirmed_update_stays_deleted(rig: Rig) -> None
     rig.one(CreateSpaceOp("c1"))
     done = rig.one(ConfirmUpdateOp(update.id, "a1"))
     assert (done.state, done.touched, done.made) == ("confirmed", 3, 1)
-    assert "a1" not in rig.machine.registry.by_name and not rig.machine.registry.covered
+    assert "a1" not in rig.machine.registry.by_name and not rig.machine.registry.covered_deletions
     rig.one(RestoreSpaceOp("a1"))
     assert contents(rig) == [b"new"] * 3
     assert not any(one.covered for one in rig.machine.registry.by_name["a1"].snapshots.values())
@@ -422,7 +422,7 @@ def test_space_deleted_during_a_confirmed_update_stays_deleted(rig: Rig) -> None
 
 def test_restore_is_refused_if_an_open_update_needs_the_name(rig: Rig) -> None:
     rig.apply(DeleteSpaceOp("a1"), CreateSpaceOp("a1"))
-    first = rig.machine.registry.gone[0][1]
+    first = rig.machine.registry.deleted_spaces[0][1]
     update = rig.one(OpenUpdateOp("v", 60_000, prefix=""))
     rig.one(DeleteSpaceOp("a1"))
     assert rig.one(RestoreSpaceOp("a1", uid=first)).code == "update_in_progress"

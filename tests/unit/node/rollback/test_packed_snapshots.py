@@ -65,7 +65,7 @@ def used_slots(node: DurableNode) -> int:
 
 @pytest.mark.parametrize("seed", slow_after(1, range(5)))
 def test_packed_and_unpacked_paths_produce_the_same_state(tmp_path, monkeypatch, seed):
-    rng, followed, follow_packed = Random(seed), list[bool](), CatchUp.follow_packed
+    rng, followed, follow_packed = Random(seed), list[bool](), CatchUp.try_apply_pending_packed
     short, long = (DurableNode(str(tmp_path / one), [], limits=StateLimits(update_spaces_max=0)) for one in "sl")
 
     def on_one_node(self, space, name):

@@ -10,7 +10,7 @@ import pytest
 
 import lastgood_server.node.state.freeze
 import lastgood_server.node.state.freeze_ahead
-from lastgood_server.node.log.commands import CreateSpaceOp, DeleteSpaceOp, Key, OpenSessionOp, Seat, Tick, Tx
+from lastgood_server.node.log.commands import CreateSpaceOp, DeleteSpaceOp, Key, OpenSessionOp, SessionRequestId, Tick, Tx
 from lastgood_server.node.log.levels import FAIR_EVICTION
 from lastgood_server.node.pages.heap import COLLECT_BATCH_LEAVES
 from lastgood_server.node.state import idempotency
@@ -82,7 +82,7 @@ def test_changed_sessions_and_shortened_windows_are_captured_in_advance(tmp_path
     here.apply(CreateSpaceOp("large", policy={"undo_bytes": 1 << 20}), now_ms=2)
     for _ in range(4):
         here.apply(Tx("large", [(0, bytes(30_000))]), now_ms=2)  # so the records of all others go
-    here.apply(*[Tx("large", [(0, b"x")], ident=Seat(number, 1, 1)) for number in range(1, 21)], now_ms=2)
+    here.apply(*[Tx("large", [(0, b"x")], ident=SessionRequestId(number, 1, 1)) for number in range(1, 21)], now_ms=2)
     while here.machine.prepare_freeze():
         pass
     made: list[int] = []
@@ -140,7 +140,7 @@ def test_each_tick_captures_a_bounded_number_of_images(tmp_path, monkeypatch):
     here = DurableNode(str(tmp_path / "n"), [])
     here.apply(*[CreateSpaceOp(f"s{number}", ident=Key(f"k{number}", b"f")) for number in range(40)], now_ms=1)
     made: list[int] = []
-    image, key_image = lastgood_server.node.state.freeze.pack, idempotency.KeyImage
+    image, key_image = lastgood_server.node.state.freeze.pack, idempotency.IdempotencyKeyImage
     monkeypatch.setattr(lastgood_server.node.state.freeze, "pack", lambda *a: made.append(1) or image(*a))
     monkeypatch.setattr(idempotency, "KeyImage", lambda *a: made.append(1) or key_image(*a))
     monkeypatch.setattr(lastgood_server.node.state.freeze_ahead, "SPACES_AHEAD", 7)
@@ -164,7 +164,7 @@ def test_whole_freeze_captures_blob_locations_in_batches(tmp_path, monkeypatch):
     here.apply(*map(CreateSpaceOp, "abcd"), now_ms=1)
     for number in range(60):
         here.apply(Tx("abcd"[number % 4], [(number, b"x")]), now_ms=1)
-    book = here.machine.registry.undo_book
+    book = here.machine.registry.undo_index
     looks = book.blobs = Looks(book.blobs)
     turns = []
     more = True
@@ -186,7 +186,7 @@ def test_garbage_collector_does_not_track_blobs(tmp_path):
     here.apply(Tx("a", [(0, b"x")]), now_ms=1)
     for _ in range(2):  # it forgets tuples of numbers as it meets them, those around them the next time
         gc.collect()
-    (blob,) = here.machine.registry.undo_book.blobs.values()
+    (blob,) = here.machine.registry.undo_index.blobs.values()
     assert not gc.is_tracked(blob) and not gc.is_tracked(blob.later_pieces)
 
 
@@ -197,10 +197,10 @@ def test_slots_of_released_leaves_are_freed_in_batches(tmp_path):
     here.apply(CreateSpaceOp("a"), now_ms=1)
     heap = here.machine.registry.by_name["a"].heap
     for _ in range(10 * COLLECT_BATCH_LEAVES):
-        heap.released.append(bytearray(4096))
+        heap.pending_releases.append(bytearray(4096))
     heap.collect_some()
-    assert len(heap.released) == 9 * COLLECT_BATCH_LEAVES
+    assert len(heap.pending_releases) == 9 * COLLECT_BATCH_LEAVES
     heap.collect(heap.free_slots)
-    assert len(heap.released) == 9 * COLLECT_BATCH_LEAVES
+    assert len(heap.pending_releases) == 9 * COLLECT_BATCH_LEAVES
     heap.collect()
-    assert not heap.released
+    assert not heap.pending_releases

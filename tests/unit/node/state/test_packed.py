@@ -170,7 +170,7 @@ def test_busy_small_spaces_stay_partly_unpacked_and_untracked(tmp_path):
         node.apply(*[Tx(name, [(0, bytes([turn]))]) for name in names], now_ms=turn)
         machine.take_changes()  # as the archive does
         assert machine.unsaved_space_count == len(names)
-        assert machine.space("s7").lvc == machine.registry.look_up(spaces.uids["s8"]).lvc == turn
+        assert machine.space("s7").lvc == machine.registry.metadata_of(spaces.uids["s8"]).lvc == turn
         if turn % 40 == 0:
             node.checkpoint()
     assert len(spaces.objects) == len(names) and not spaces.fully_unpacked
@@ -186,6 +186,6 @@ def test_history_is_read_without_unpacking_even_after_a_rollback(tmp_path):
     registry = node.machine.registry
     while registry.spaces.pack_oldest():
         pass
-    steps = read_recent_steps(registry, pin_live(registry, "a", for_long=True))
+    steps = read_recent_steps(registry, pin_live(registry, "a", freeze=True))
     assert [(step.lvc, step.pages[0][1][:1]) for step in steps] == [(4, b"3"), (3, b"1")]  # as far as the rollback
     assert not registry.spaces.objects

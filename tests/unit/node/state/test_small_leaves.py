@@ -21,4 +21,4 @@ def test_small_frozen_leaf_releases_its_block_after_a_later_write():
     del frozen
     rig.machine.registry.by_name["room"].table.leaves.clear()
     gc.collect()
-    assert heap.released and all(len(bytes(slots)) < BLOCK_BYTES // 64 for slots in heap.released)
+    assert heap.pending_releases and all(len(bytes(slots)) < BLOCK_BYTES // 64 for slots in heap.pending_releases)

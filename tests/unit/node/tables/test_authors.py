@@ -13,13 +13,13 @@ from lastgood_server.node.log.commands import (
     OpenSessionOp,
     RollbackOp,
     RollbackSpacesOp,
-    Seat,
+    SessionRequestId,
     TakeSnapshotsOp,
     Tx,
 )
 from lastgood_server.node.rollback.catch_up import CATCH_UPS_PER_TICK, pending_authors
 from lastgood_server.node.tables import authors
-from lastgood_server.node.tables.authors import AuthorBook
+from lastgood_server.node.tables.authors import AuthorTable
 from tests.unit.node.durable import DurableNode
 from tests.unit.node.rig import Rig
 
@@ -36,7 +36,7 @@ def rig() -> Rig:
 
 def by(rig: Rig, name: str = "a") -> list[Author | None]:
     """Authors of all versions, newest first."""
-    rows = next(found for found in rig.machine.version_reader.version_slices(name) if found is not None)
+    rows = next(found for found in rig.machine.version_reader.list_versions_in_slices(name) if found is not None)
     return [rig.machine.registry.authors.get(row.author) for row in rows]
 
 
@@ -44,10 +44,10 @@ def test_every_kind_of_write_records_its_author(rig: Rig) -> None:
     """Small ones in a row and by several, one of many pages, one that lowers the size, and a rollback."""
     large = [(0, memoryview(bytes(300_000)))]
     rig.apply(
-        Tx("a", [(0, b"x")], ident=Authored(ANN, Seat(1, 1, 1))),
+        Tx("a", [(0, b"x")], ident=Authored(ANN, SessionRequestId(1, 1, 1))),
         Tx("a", [(0, b"y")], ident=Authored(BOB)),
         Tx("a", [(0, b"z")]),
-        Tx("a", [(0, b"x")], ident=Authored(1, Seat(1, 2, 1))),
+        Tx("a", [(0, b"x")], ident=Authored(1, SessionRequestId(1, 2, 1))),
     )
     rig.one(Tx("a", large, ident=Authored(2)))
     rig.one(Tx("a", [], size=5, ident=Authored(ANN)))
@@ -55,7 +55,7 @@ def test_every_kind_of_write_records_its_author(rig: Rig) -> None:
     assert by(rig) == [BOB, ANN, BOB, ANN, None, BOB, ANN]
     assert [rig.bytes_of("a", at_lvc=lvc)[:1] for lvc in (1, 2, 3, 4, 7)] == [b"x", b"y", b"z", b"x", b"y"]
     assert [row.author for row in rig.machine.wal("a")][:4] == [1, 2, 0, 1]
-    again = rig.one(Tx("a", [(0, b"x")], ident=Authored(ANN, Seat(1, 2, 1))))
+    again = rig.one(Tx("a", [(0, b"x")], ident=Authored(ANN, SessionRequestId(1, 2, 1))))
     assert again.result.lvc == 4, "the same request, whoever is said to have made it"
 
 
@@ -97,7 +97,7 @@ def test_authors_survive_a_restart(tmp_path) -> None:
 
 def test_evicted_author_gets_a_new_number(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(authors, "AUTHORS_MAX", 3)
-    book = AuthorBook()
+    book = AuthorTable()
     many = [Author(None, "p", str(number)) for number in range(5)]
     assert [book.number_of(one) for one in many] == [1, 2, 3, 4, 5]
     assert book.get(2) is None and book.get(3) == many[2] and book.number_of(many[4]) == 5

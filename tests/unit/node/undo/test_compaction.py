@@ -45,7 +45,7 @@ def be_busy(node: DurableNode, times: int) -> None:
 def living(node: DurableNode) -> dict[int, int]:
     """What the blobs say that lives in each segment."""
     found: dict[int, int] = {}
-    for blob in node.machine.registry.undo_book.blobs.values():
+    for blob in node.machine.registry.undo_index.blobs.values():
         for position, nbytes in blob.pieces:
             segment = position >> OFFSET_BITS
             found[segment] = found.get(segment, 0) + FRAME_HEADER_BYTES + nbytes
@@ -113,7 +113,7 @@ def test_corrupt_record_stays_while_others_are_moved(tmp_path):
     node = with_thin_segments(disk, tmp_path / "lmdb", quiet=3)
     undo = node.storage.undo
     thin = set(undo.sparse_segments(0.25))
-    book = node.machine.registry.undo_book
+    book = node.machine.registry.undo_index
     blobs = [blob for blob in book.blobs.values() if blob.pieces[0][0] >> OFFSET_BITS in thin]
     assert len(blobs) >= 2
     position, nbytes = blobs[0].pieces[0]
@@ -140,7 +140,7 @@ def test_compaction_does_not_scan_blobs_before_a_thin_segment(tmp_path):
         node.apply(write("quiet", b"quiet"), now_ms=1)
     be_busy(node, 30)
     assert node.storage.undo.sparse_segments(0.25)
-    book = node.machine.registry.undo_book
+    book = node.machine.registry.undo_index
     looks = book.blobs = Looks(book.blobs)
     assert node.checkpointer.start()
     assert not node.storage.undo.sparse_segments(0.25)
@@ -156,7 +156,7 @@ def test_thin_segments_are_compacted_after_a_restart(tmp_path):
     node.close()
     disk.kill()
     node = DurableNode("/n", node.log, disk=disk, checkpoint_directory=str(tmp_path / "lmdb"))
-    positions = [blob.pieces[0][0] for blob in node.machine.registry.undo_book.blobs.values()]
+    positions = [blob.pieces[0][0] for blob in node.machine.registry.undo_index.blobs.values()]
     assert positions == sorted(positions)
     for _ in range(6):
         be_busy(node, 60)
@@ -171,13 +171,13 @@ def test_idle_space_does_not_keep_a_large_record_of_the_same_entry_alive(tmp_pat
     node.apply(CreateSpaceOp("busy"), *map(CreateSpaceOp, names), now_ms=1)
     for name in names:
         node.apply(write("busy", name.encode() * 4_000), write(name, b"x"), now_ms=1)
-    assert node.machine.registry.undo_book.bytes > 200_000  # ten records of the one, and one of each other
+    assert node.machine.registry.undo_index.bytes > 200_000  # ten records of the one, and one of each other
     assert node.storage.undo.live_bytes < 300_000
 
 
 def test_oversized_log_is_compacted_between_checkpoints(tmp_path):
     node = with_thin_segments(SimDisk(), tmp_path / "lmdb", quiet=8)
-    undo, book = node.storage.undo, node.machine.registry.undo_book
+    undo, book = node.storage.undo, node.machine.registry.undo_index
     before = undo.bytes_in_live_segments
     book.limits = replace(book.limits, undo_bytes_total=before)
     node.checkpointer.compact_undo_log()

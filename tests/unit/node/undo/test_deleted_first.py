@@ -54,7 +54,7 @@ def with_deleted_rooms(build: Build, ago_ms: int) -> list[int]:
         rig.one(DeleteSpaceOp(name))
     rig.now_ms += ago_ms
     save(rig, "living", 30)
-    assert rig.machine.registry.undo_book.bytes <= TOTAL
+    assert rig.machine.registry.undo_index.bytes <= TOTAL
     return list(records(rig).values())
 
 
@@ -99,7 +99,7 @@ def test_one_slice_evicts_from_few_spaces():
     rig.apply(*map(CreateSpaceOp, names))
     for name in names:
         save(rig, name, nbytes=10)
-    left = [sum(records(rig).values()) for _ in rig.machine.registry.undo_book.evict_in_slices(0, TOTAL)]
+    left = [sum(records(rig).values()) for _ in rig.machine.registry.undo_index.evict_in_slices(0, TOTAL)]
     assert left == [68, 36, 4] and not any(records(rig).values())
 
 
@@ -130,7 +130,7 @@ def test_restarts_and_packing_do_not_affect_eviction(tmp_path, monkeypatch, seed
             other.checkpoint()
             other.close()
             other = DurableNode(str(tmp_path / "other"), other.log)
-    assert lasting.machine.registry.undo_book.meta.emptied_through > (0, 0)
+    assert lasting.machine.registry.undo_index.meta.emptied_through > (0, 0)
     same(other, lasting)
     lasting.close()
     other.close()
@@ -147,8 +147,8 @@ def crowd_out(rig: Rig) -> None:
 def found_since(rig: Rig, at_ms: int) -> tuple[list[str], list[str]]:
     machine = rig.machine
     since = run_to_completion(
-        machine.rollback_reader.changed_since_slices(
-            "room-", at_ms, run_to_completion(machine.rollback_reader.counter_slices(at_ms)), 0
+        machine.rollback_reader.find_changed_spaces_in_slices(
+            "room-", at_ms, run_to_completion(machine.rollback_reader.find_counter_in_slices(at_ms)), 0
         )
     )
     return sorted(since.changed), [name for name, _, _ in since.undated_spaces]

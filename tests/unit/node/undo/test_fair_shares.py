@@ -36,7 +36,7 @@ def test_largest_window_is_evicted_first():
     rig.apply(*(Tx("quiet", [(0, b"gold=%d" % gold)]) for gold in range(5)))
     for turn in range(100):
         rig.apply(*(Tx(name, [(0, bytes([turn]) * 9_000)]) for name in ("busy", "other")))
-    book = rig.machine.registry.undo_book
+    book = rig.machine.registry.undo_index
     assert TOTAL - 20_000 < book.bytes <= TOTAL
     windows = [book.windows[uid].bytes for uid in (2, 3)]
     assert max(windows) - min(windows) < 10_000 and undo_from(rig, "quiet") == [0]
@@ -51,7 +51,7 @@ def test_space_with_most_retained_pages_is_evicted_first():
         rig.apply(TakeSnapshotsOp([name]), Tx(name, [(0, b"x" * nbytes)]))
         for _ in range(1 if name == "quiet" else 9):
             rig.apply(RollbackOp(name, snapshot="1"), Tx(name, [(0, b"x" * nbytes)]))
-    assert rig.machine.registry.undo_book.retained_bytes <= TOTAL
+    assert rig.machine.registry.undo_index.retained_bytes <= TOTAL
     assert undo_from(rig, "quiet") == [0] and undo_from(rig, "busy") > [0]
 
 

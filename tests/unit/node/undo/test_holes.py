@@ -15,7 +15,7 @@ from lastgood_server.node.log.commands import CreateSpaceOp, DeleteSpaceOp, Roll
 from lastgood_server.node.log.levels import SPARSE_UNDO_BLOBS
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.undo import window
-from lastgood_server.node.undo.record import HOLE
+from lastgood_server.node.undo.record import HOLE_POSITION
 from lastgood_server.wal.undo_log import OFFSET_BITS, OFFSET_MASK, UndoConfig
 from tests.unit.node import durable
 from tests.unit.node.durable import DurableNode, same
@@ -38,7 +38,7 @@ def play(node: DurableNode, rounds: int) -> int:
     most bytes that the undo log had on disk."""
     rng, rooms, made, most = random.Random(1), [], 0, 0
     undo = node.storage.undo
-    follower, tails = undo.follow(undo.tail), []
+    follower, tails = undo.open_cursor(undo.tail), []
     node.machine.registry.spaces.objects_max = 60
     for turn in range(rounds):
         new = [f"room-{number}" for number in range(made, made + 40 - len(rooms))]
@@ -52,7 +52,7 @@ def play(node: DurableNode, rounds: int) -> int:
             follower.position = tails.pop(0)
         undo.prepare_spare()
         node.checkpointer.compact_undo_log()
-        most = max(most, undo.bytes_on_disk)
+        most = max(most, undo.bytes_allocated_with_spare)
         if turn % 2:
             node.checkpoint()
     return most
@@ -60,13 +60,13 @@ def play(node: DurableNode, rounds: int) -> int:
 
 def holes(node: DurableNode) -> int:
     return sum(
-        position == HOLE for blob in node.machine.registry.undo_book.blobs.values() for position, _ in blob.pieces
+        position == HOLE_POSITION for blob in node.machine.registry.undo_index.blobs.values() for position, _ in blob.pieces
     )
 
 
 def scrubbed(node: DurableNode) -> list[int]:
     """Returns the damaged blobs."""
-    damaged, book = [], node.machine.registry.undo_book
+    damaged, book = [], node.machine.registry.undo_index
     for step in undo_steps(lambda: book, node.storage.undo, ScrubReport(), lambda blob, _: damaged.append(blob)):
         step.finish(step.read_data())
     return damaged
@@ -93,7 +93,7 @@ def test_compaction_keeps_disk_usage_within_three_times_the_limit_without_loss(t
     uncompacted = DurableNode(str(tmp_path / "twin"), node.log, limits=LIMITS)
     assert node.replayed == 0 and sent(node) == sent(uncompacted)
     same(node, uncompacted)
-    number, blob = next(one for one in node.machine.registry.undo_book.blobs.items() if one[1].leading_hole_bytes)
+    number, blob = next(one for one in node.machine.registry.undo_index.blobs.items() if one[1].leading_hole_bytes)
     with (tmp_path / "n" / "undo" / f"{blob.position >> OFFSET_BITS:016x}.seg").open("r+b") as segment:
         segment.seek((blob.position & OFFSET_MASK) + 40)
         segment.write(b"rotten")
@@ -116,7 +116,7 @@ def test_long_blob_is_read_correctly_during_compaction(tmp_path, monkeypatch):
     node.apply(*(CreateSpaceOp(name, policy={"undo_bytes": 0}) for name in "abcde"), now_ms=1)
     for names in ("abcde", "abcde", "ace"):  # of the second entry, only the records of b and d stay
         node.apply(*(Tx(name, [(0, name.encode() * 1_500)]) for name in names), now_ms=2)
-    book, space = node.machine.registry.undo_book, node.machine.registry.by_name["d"]
+    book, space = node.machine.registry.undo_index, node.machine.registry.by_name["d"]
     number = space.window.entry(0).blob
     reading = book.read_ahead(space.window, 2)
     for _ in range(2):

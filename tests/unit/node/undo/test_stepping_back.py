@@ -40,12 +40,12 @@ def test_each_step_back_matches_a_read_of_that_version(seed: int, monkeypatch: p
     expected = {at: rig.bytes_of("a", at_lvc=at) for at in range(newest + 1)}
     found = {newest: expected[newest]}
     while lvc:
-        backs = run_to_completion(rig.machine.version_reader.steps_back_slices("a", uid, lvc))
+        backs = run_to_completion(rig.machine.version_reader.read_reverse_deltas_in_slices("a", uid, lvc))
         assert [back.newer_lvc for back in backs] == list(range(lvc, lvc - len(backs), -1))
         found |= followed(expected[lvc], backs)
         lvc = backs[-1].lvc
         monkeypatch.setattr(undo_steps.read_steps_back, "__kwdefaults__", {"steps_max": 7, "bytes_max": 30_000})
     assert found == expected
-    assert run_to_completion(rig.machine.version_reader.steps_back_slices("a", uid, 0)) == []
-    assert isinstance(run_to_completion(rig.machine.version_reader.steps_back_slices("b", uid, 1)), Refusal)
+    assert run_to_completion(rig.machine.version_reader.read_reverse_deltas_in_slices("a", uid, 0)) == []
+    assert isinstance(run_to_completion(rig.machine.version_reader.read_reverse_deltas_in_slices("b", uid, 1)), Refusal)
     check_references(rig.heaps)

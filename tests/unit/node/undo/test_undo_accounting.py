@@ -20,7 +20,7 @@ from lastgood_server.node.checkpoint.store import CheckpointDiskFull
 from lastgood_server.node.log.levels import LEVEL, SPARSE_UNDO_BLOBS
 from lastgood_server.node.pages.heap import HeapFull
 from lastgood_server.node.pages.page_table import Leaf
-from lastgood_server.node.undo.record import without_holes
+from lastgood_server.node.undo.record import stored_pieces
 from lastgood_server.wal.checks import FailStop
 from lastgood_server.wal.frame import FRAME_HEADER_BYTES
 from lastgood_server.wal.undo_log import OFFSET_BITS
@@ -69,13 +69,13 @@ def copy_leaf(leaf: Leaf, node: DurableNode) -> Leaf:
     slots = leaf.slots.copy()
     for at, slot in enumerate(leaf.slots.tolist()):
         if slot:
-            heap.ensure(1)
+            heap.ensure_free_slots(1)
             slots[at] = own = heap.alloc()
             heap.view[own * size : (own + 1) * size] = bytes(leaf.heap.view[slot * size : (slot + 1) * size])
     made = Leaf.adopt(heap, leaf.versions.tobytes() + slots.tobytes() + leaf.marks.tobytes())
     for slot in slots.tolist():
         if slot:
-            heap.drop(slot)
+            heap.release_slot(slot)
     return made
 
 
@@ -236,9 +236,9 @@ class Follower:
     # ------------------------------------------------------------ what holds
 
     def check(self) -> None:
-        book, undo = self.node.machine.registry.undo_book, self.node.storage.undo
+        book, undo = self.node.machine.registry.undo_index, self.node.storage.undo
         wanted: Counter[int] = Counter()
-        pieces = [piece for blob in book.blobs.values() for piece in without_holes(blob.pieces)]
+        pieces = [piece for blob in book.blobs.values() for piece in stored_pieces(blob.pieces)]
         for position, nbytes in [*pieces, *(self.image.pieces if self.image is not None else ())]:
             wanted[position >> OFFSET_BITS] += FRAME_HEADER_BYTES + nbytes
         assert {
@@ -251,10 +251,10 @@ class Follower:
             for lvc in range(space.window.first_lvc, space.window.newest_lvc + 1):
                 book.read(space.window, lvc)
                 living[space.window.find(lvc).blob] += space.window.find(lvc).length
-        assert {number: blob.live for number, blob in book.blobs.items()} == living
+        assert {number: blob.live_bytes for number, blob in book.blobs.items()} == living
         dead: Counter[int] = Counter()
         for blob in book.blobs.values():
-            dead[blob.position >> OFFSET_BITS] += blob.stored_bytes - blob.live
+            dead[blob.position >> OFFSET_BITS] += blob.stored_bytes - blob.live_bytes
         assert book._dead_bytes == +dead
 
     def end(self) -> None:

@@ -77,7 +77,7 @@ def test_eviction_queue_returns_the_lowest_rank(restored, steps):
     queue.restore(np.array([*restored], np.uint64), np.array([*restored.values()], np.int64))
     for uid, rank, asked in steps:
         ranks[uid] = rank
-        queue.outdated.add(uid)
+        queue.outdated_uids.add(uid)
         living = [(rank, uid) for uid, rank in ranks.items() if rank is not None]
         if asked:
             assert queue.first(ranks.get) == (min(living)[1] if living else None)
@@ -86,13 +86,13 @@ def test_eviction_queue_returns_the_lowest_rank(restored, steps):
 def test_stale_ranks_do_not_accumulate():
     queue = EvictionQueue()
     for turn in range(1_000):
-        queue.outdated.add(turn % 3)
+        queue.outdated_uids.add(turn % 3)
         queue.first(lambda uid, turn=turn: -turn)
         assert len(queue._heap) <= STALE_KEYS_SLACK + 7
 
 
 def test_outdated_set_shrinks_after_ranking():
     queue = EvictionQueue()
-    queue.outdated.update(range(1, 10_000))
+    queue.outdated_uids.update(range(1, 10_000))
     assert queue.first(lambda uid: -uid) == 9_999
-    assert sys.getsizeof(queue.outdated) == sys.getsizeof(set())
+    assert sys.getsizeof(queue.outdated_uids) == sys.getsizeof(set())

@@ -14,7 +14,7 @@ from lastgood_server.node.log.commands import (
     CreateSpaceOp,
     OpenSessionOp,
     RollbackOp,
-    Seat,
+    SessionRequestId,
     TakeSnapshotsOp,
     Tx,
 )
@@ -27,7 +27,7 @@ from tests.unit.node.durable import DurableNode, everything
 PAGE = 4096
 
 
-def some_tx(rng: Random, space, ident: Seat | None = None) -> Tx:
+def some_tx(rng: Random, space, ident: SessionRequestId | None = None) -> Tx:
     """What `is_small` is asked for, and what is nearly that."""
     writes = []
     for _ in range(rng.choice([0, 1, 1, 2, 2, 3, 8, 9])):
@@ -67,7 +67,7 @@ def test_fast_and_general_paths_produce_the_same_state(tmp_path, monkeypatch, se
             registry = long.machine.registry
             space = registry.by_name[rng.choice(["room", "room", "room", "hall"])]
             seq += rng.choice([0, 1, 1, 1, 1])
-            ident = Seat(1, max(1, seq), max(1, seq - 20)) if rng.random() < 0.8 else None
+            ident = SessionRequestId(1, max(1, seq), max(1, seq - 20)) if rng.random() < 0.8 else None
             operations.append(some_tx(rng, space, ident))
             small += is_small(space, operations[-1], registry.limits, registry.level)
         if rng.random() < 0.05:

@@ -13,12 +13,12 @@ from lastgood_server.node.log.commands import (
     OpenSessionOp,
     PurgeOp,
     RollbackOp,
-    Seat,
+    SessionRequestId,
     StagePart,
     TakeSnapshotsOp,
     Tick,
     Tx,
-    drop_stage,
+    make_drop_stage_op,
     encode_command,
 )
 from lastgood_server.node.log.levels import EVICT_AT_ENTRY_END, FAIR_EVICTION, LEVEL
@@ -161,7 +161,7 @@ def test_staged_parts_expire_and_are_bounded():
 def test_staged_parts_are_discarded_by_a_refused_commit_or_a_drop():
     rig = Rig()
     rig.apply(CreateSpaceOp("a"))
-    commits = [Tx("a", [], stage="up", stage_parts=2), Tx("a", [], lvc=7, stage="up", stage_parts=1), drop_stage("up")]
+    commits = [Tx("a", [], stage="up", stage_parts=2), Tx("a", [], lvc=7, stage="up", stage_parts=1), make_drop_stage_op("up")]
     for commit, refusal in zip(commits, ("no_leader", "conflict", "not_found"), strict=True):
         assert rig.one(StagePart("up", 0, [(0, b"x" * 600)])) == NoResult()
         assert rig.machine.registry.stages.nbytes == 664
@@ -232,14 +232,14 @@ def test_a_session_applies_each_sequence_once():
     rig.apply(CreateSpaceOp("a"))
     opened = rig.one(OpenSessionOp())
     assert opened == SessionDone(1, 4, HOUR_MS)
-    first = rig.one(Tx("a", [(0, b"1")], Seat(1, 1, 1)))
-    third = rig.one(Tx("a", [(0, b"3")], Seat(1, 3, 1)))
-    assert rig.one(Tx("a", [(0, b"1")], Seat(1, 1, 1))) == Replayed(first)
-    assert code(rig.one(Tx("a", [(0, b"5")], Seat(1, 5, 1)))) == "rate_limited"
-    assert isinstance(rig.one(Tx("a", [(0, b"5")], Seat(1, 5, 2))), TxDone)
-    assert code(rig.one(Tx("a", [(0, b"1")], Seat(1, 1, 1)))) == "gone"
-    assert rig.one(Tx("a", [(0, b"3")], Seat(1, 3, 2))) == Replayed(third)
-    assert code(rig.one(Tx("a", [(0, b"1")], Seat(2, 1, 1)))) == "gone"
+    first = rig.one(Tx("a", [(0, b"1")], SessionRequestId(1, 1, 1)))
+    third = rig.one(Tx("a", [(0, b"3")], SessionRequestId(1, 3, 1)))
+    assert rig.one(Tx("a", [(0, b"1")], SessionRequestId(1, 1, 1))) == Replayed(first)
+    assert code(rig.one(Tx("a", [(0, b"5")], SessionRequestId(1, 5, 1)))) == "rate_limited"
+    assert isinstance(rig.one(Tx("a", [(0, b"5")], SessionRequestId(1, 5, 2))), TxDone)
+    assert code(rig.one(Tx("a", [(0, b"1")], SessionRequestId(1, 1, 1)))) == "gone"
+    assert rig.one(Tx("a", [(0, b"3")], SessionRequestId(1, 3, 2))) == Replayed(third)
+    assert code(rig.one(Tx("a", [(0, b"1")], SessionRequestId(2, 1, 1)))) == "gone"
     assert rig.machine.space("a").lvc == 3
 
 
@@ -248,7 +248,7 @@ def test_session_limit_evicts_the_least_recently_used_even_after_restore():
     for rig in rigs:
         rig.apply(CreateSpaceOp("a"), *[OpenSessionOp()] * 4)
         rig.now_ms += 1
-        rig.apply(*(Tx("a", [(0, b"1")], Seat(number, 1, 1)) for number in (3, 2, 1)))
+        rig.apply(*(Tx("a", [(0, b"1")], SessionRequestId(number, 1, 1)) for number in (3, 2, 1)))
     rigs[1].machine.restore(rigs[1].machine.freeze(whole=True))
     for rig in rigs:
         for ended in (4, 1, 2, 3):  # the last three were used at the same time
@@ -256,7 +256,7 @@ def test_session_limit_evicts_the_least_recently_used_even_after_restore():
             opened = rig.one(OpenSessionOp())
             sessions = rig.machine.registry.idempotency.sessions
             assert ended not in sessions and opened.session in sessions and len(sessions) == 4
-            assert code(rig.one(Tx("a", [(0, b"1")], Seat(ended, 1, 1)))) == "gone"
+            assert code(rig.one(Tx("a", [(0, b"1")], SessionRequestId(ended, 1, 1)))) == "gone"
         assert rig.machine.space("a").lvc == 3
         assert rig.machine.freeze().tables["session"].deleted_names >= {1, 2, 3, 4}
 
@@ -266,11 +266,11 @@ def test_a_session_ends_after_an_hour_unused():
     rig.apply(CreateSpaceOp("a"))
     rig.one(OpenSessionOp())
     rig.now_ms += HOUR_MS - 1
-    assert isinstance(rig.one(Tx("a", [(0, b"1")], Seat(1, 1, 1))), TxDone)
+    assert isinstance(rig.one(Tx("a", [(0, b"1")], SessionRequestId(1, 1, 1))), TxDone)
     rig.now_ms += HOUR_MS - 1
-    assert isinstance(rig.one(Tx("a", [(0, b"1")], Seat(1, 2, 1))), TxDone)
+    assert isinstance(rig.one(Tx("a", [(0, b"1")], SessionRequestId(1, 2, 1))), TxDone)
     rig.now_ms += HOUR_MS
-    assert code(rig.one(Tx("a", [(0, b"1")], Seat(1, 3, 1)))) == "gone"
+    assert code(rig.one(Tx("a", [(0, b"1")], SessionRequestId(1, 3, 1)))) == "gone"
     assert rig.one(OpenSessionOp()) == SessionDone(2, 4096, HOUR_MS)
 
 
@@ -310,7 +310,7 @@ def test_all_windows_together_are_bounded(level, oldest_lvcs):
         rig.apply(CreateSpaceOp(name))
     for name in "aabbcc":
         rig.apply(Tx(name, [(0, b"x" * 600)]), Tx(name, [(0, b"x" * 600)]))
-    book = rig.machine.registry.undo_book
+    book = rig.machine.registry.undo_index
     assert book.bytes <= 3000
     assert book.bytes == sum(window.bytes for window in book.windows.values())
     assert [rig.machine.space(name).undo_from_lvc for name in "abc"] == oldest_lvcs
@@ -331,7 +331,7 @@ def test_a_rollback_of_a_large_space_leaves_the_windows_of_others_alone():
     rig.apply(RollbackOp("large", snapshot="1"))
     assert rig.machine.space("large").undo_from_lvc == 0
     rig.apply(RollbackOp("larger", snapshot="1"))
-    book = rig.machine.registry.undo_book
+    book = rig.machine.registry.undo_index
     assert book.retained_bytes <= 400_000
     assert [rig.machine.space(name).undo_from_lvc for name in ("room", "large", "larger")] == [0, 3, 0]
     rig.apply(DeleteSpaceOp("larger"), PurgeOp())
@@ -356,13 +356,13 @@ def test_eviction_for_a_large_undo_record_proceeds_incrementally(monkeypatch, st
         steps: list[int] = []
         rig.apply_raw(encode_command([Tx("b", [], stage="up", stage_parts=1)], stamp_ms=2000, wall_ms=0), steps)
         assert len(steps) > 2
-        assert rig.machine.registry.undo_book.bytes <= 20_000
+        assert rig.machine.registry.undo_index.bytes <= 20_000
     else:
         rig.apply(Tx("b", [(0, b"y" * 19_000)]))
         assert len(rig.machine.registry.by_name["a"].window) == records - 9, "the tenth was a record of b"
         for _ in range(10):
             rig.apply(Tx("b", [(0, b"z")]))
-        assert rig.machine.registry.undo_book.bytes <= 20_000
+        assert rig.machine.registry.undo_index.bytes <= 20_000
 
 
 def test_purged_spaces_leave_nothing_in_the_eviction_queue():
@@ -370,7 +370,7 @@ def test_purged_spaces_leave_nothing_in_the_eviction_queue():
     rig.apply(CreateSpaceOp("stays"), Tx("stays", [(0, b"x")]))
     for _ in range(50):
         rig.apply(CreateSpaceOp("a"), Tx("a", [(0, b"x")]), DeleteSpaceOp("a"), PurgeOp())
-    assert len(rig.machine.registry.undo_book._queue.outdated) == 1
+    assert len(rig.machine.registry.undo_index._queue.outdated_uids) == 1
 
 
 def test_dead_records_are_released_from_the_undo_log():

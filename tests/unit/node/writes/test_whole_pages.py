@@ -39,7 +39,7 @@ def test_vectorized_replacement_equals_page_by_page_writes(seed):
         snapshots = [rig.bytes_of("a", snapshot=str(one)) for one in (1, 2)]
         space = rig.machine.registry.by_name["a"]
         lvc, touched = space.lvc + 1, []
-        leaf = space.table.own(0)
+        leaf = space.table.writable_leaf(0)
         touch_page(space, leaf, 5, lvc, touched)  # by an earlier range of the same transaction
         if together:
             image, missing = read_before_image(space.heap, leaf.slots, len(before))
@@ -61,7 +61,7 @@ def test_absent_pages_at_the_end_of_an_image_are_only_counted():
     rig.apply(CreateSpaceOp("a"))
     rig.one(Tx("a", [(3 * PAGE, b"x" * PAGE)], size=9 * PAGE + 7))
     space = rig.machine.registry.by_name["a"]
-    slots = space.table.own(0).slots
+    slots = space.table.writable_leaf(0).slots
     assert read_before_image(space.heap, slots, 9 * PAGE + 7) == (bytes(3 * PAGE) + b"x" * PAGE, 5 * PAGE + 7)
     assert read_before_image(space.heap, slots, 3 * PAGE + 5) == (bytes(3 * PAGE) + b"xxxxx", 0)
     assert read_before_image(space.heap, slots[4:], PAGE) == (b"", PAGE)

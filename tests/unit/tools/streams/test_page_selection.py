@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from lastgood_server.node.pages.digest import LEAF_PAGES, leaf_digest, page_digest, root_digest, zero_page_digest
-from lastgood_server.node.pages.heap import runs_of
+from lastgood_server.node.pages.heap import consecutive_ranges
 from lastgood_server.node.reads.pinned import DIGEST_ROW
 from lastgood_server.tools.streams.page_selection import PageSet, RowCursor, decode_rows, digests_of, select_pages
 
@@ -64,7 +64,7 @@ async def test_selected_pages_match_a_reference_implementation(seed: int) -> Non
         assert [number for number, _ in found] == list(range(first, -(-len(expected) // frame_pages)))
         assert [page for _, pages in found for page in pages.tolist()] == expected[first * frame_pages :]
         for _, pages in found:
-            flat = [page for start, count in runs_of(pages) for page in range(start, start + count)]
+            flat = [page for start, count in consecutive_ranges(pages) for page in range(start, start + count)]
             assert flat == pages.tolist()
             digests = b"".join(page_digest(new.get(page, blank)) for page in pages.tolist())
             assert digests_of(table, pages, PAGE) == digests

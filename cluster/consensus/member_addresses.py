@@ -14,7 +14,7 @@ from lastgood_server.node.log.members import Configuration, MemberRecord
 log = get_log("cluster.members")
 
 
-class AddressBook:
+class MemberAddressResolver:
     """Looks up the addresses of members. Until `attach` is called, it knows only those in the configuration file.
 
     Only the event loop's thread modifies it, but any thread may read it.
@@ -71,7 +71,7 @@ class AddressBook:
         return list(self._configured_peers.values())
 
     @property
-    def others(self) -> list[Peer]:
+    def other_members(self) -> list[Peer]:
         return list(self._peers.values())
 
     def url_of(self, node_id: str) -> str | None:

@@ -34,12 +34,12 @@ from lastgood_server.node.checkpoint.rows import (
     encode,
     pack_leaf,
     pack_table,
-    seal,
+    append_checksum,
     unpack_leaf_ids,
 )
 from lastgood_server.node.checkpoint.store import Row
 from lastgood_server.node.pages.page_table import Leaf, Leaves
-from lastgood_server.node.state.image import REPLICATED, Base, FrozenState, SnapshotImage, SpaceImage, WindowImage
+from lastgood_server.node.state.image import REPLICATED_TABLES, Base, FrozenState, SnapshotImage, SpaceImage, WindowImage
 from lastgood_server.node.state.packed import Packed
 from lastgood_server.node.state.packed_batches import stored_images
 from lastgood_server.node.state.packed_checkpoint import encode_checkpoint_row
@@ -104,7 +104,7 @@ class CheckpointPlan:
         self.ref_changes: dict[int, int] = {}
         self.rows: dict[str, list[Row]] = {name: [] for name in (SPACE, SNAPSHOT, RETAINED, WINDOW)}
         self.cleared_tables: tuple[str, ...] = (
-            (*(table.name for table in REPLICATED), WINDOW, SPACE) if frozen.whole else ()
+            (*(table.name for table in REPLICATED_TABLES), WINDOW, SPACE) if frozen.whole else ()
         )
         if replace:
             invariant(
@@ -250,7 +250,7 @@ class CheckpointPlan:
             self.ref_changes[leaf_id] = self.ref_changes.get(leaf_id, 0) - 1
 
     def _put(self, table: str, key: bytes, value: bytes) -> None:
-        self.rows[table].append((key, seal(key, value)))
+        self.rows[table].append((key, append_checksum(key, value)))
 
     def _unreferenced_leaf_ids(self) -> list[int]:
         refs = self.row_index.leaf_refs
@@ -272,7 +272,7 @@ class CheckpointPlan:
         if self._packed_digests:
             yield SPACE, self._packed_rows()
         frozen = self.frozen
-        for replicated_table in REPLICATED:
+        for replicated_table in REPLICATED_TABLES:
             yield replicated_table.name, _replicated_rows(replicated_table, frozen.tables[replicated_table.name])
         header = CheckpointHeader(
             checkpoint_version=CHECKPOINT_VERSION,
@@ -286,12 +286,12 @@ class CheckpointPlan:
             next_leaf_id=self.next_leaf_id,
             meta=frozen.meta,
         )
-        yield STATE, [(HEADER_KEY, seal(HEADER_KEY, encode(header)))]
+        yield STATE, [(HEADER_KEY, append_checksum(HEADER_KEY, encode(header)))]
 
     def _leaf_rows(self) -> Iterator[Row]:
         for leaf_id, leaf in self.new_leaves.values():
             key = U64.pack(leaf_id)
-            yield key, seal(key, pack_leaf(leaf))
+            yield key, append_checksum(key, pack_leaf(leaf))
         for leaf_id in self._unreferenced_leaf_ids():
             yield U64.pack(leaf_id), None
 
@@ -300,7 +300,7 @@ class CheckpointPlan:
             key = U64.pack(uid)
             image = self._images[uid]
             if isinstance(image, Packed):
-                yield key, seal(key, encode_checkpoint_row(image, self._packed_digests[uid]))
+                yield key, append_checksum(key, encode_checkpoint_row(image, self._packed_digests[uid]))
 
     def apply_to_row_index(self) -> None:
         """Records the plan in the row index and in the leaves, once it is durable."""
@@ -331,6 +331,6 @@ def _replicated_rows(table: Table, image: RowsImage) -> Iterator[Row]:
     encode_key = table.names.encode
     for name, row in image.rows.items():
         key = encode_key(name)
-        yield key, seal(key, encode(row))
+        yield key, append_checksum(key, encode(row))
     for name in image.deleted_names:
         yield encode_key(name), None
