@@ -29,8 +29,8 @@ from lastgood_server.tools.probe import cluster_view, usable
 DUMMY = (sys.executable, str(Path(__file__).with_name("dummy_node.py")))
 HOLD = """
 import sys
-from lastgood_server.cluster.storage.directory_lock import DataLock
-lock = DataLock.take(sys.argv[1])
+from lastgood_server.cluster.storage.directory_lock import DirectoryLock
+lock = DirectoryLock.take(sys.argv[1])
 print("held", flush=True)
 sys.stdin.read()
 """

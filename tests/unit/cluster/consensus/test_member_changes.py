@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from lastgood_server.cluster.consensus.member_changes import MembershipChanger
-from lastgood_server.cluster.consensus.seams import MemberChangeDeclined, EntryCommitted, NotSubmitted
+from lastgood_server.cluster.consensus.seams import EntryCommitted, MemberChangeDeclined, NotSubmitted
 from lastgood_server.node.log.members import Configuration, MemberRecord
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from lastgood_server.chaos.sim.cluster import guards
 from lastgood_server.chaos.sim.cluster.guards import Removal
-from lastgood_server.cluster.consensus.seams import MemberChangeDeclined, EntryCommitted, NotLeader, NotSubmitted
+from lastgood_server.cluster.consensus.seams import EntryCommitted, MemberChangeDeclined, NotLeader, NotSubmitted
 from lastgood_server.node.log.commands import Configure, encode_command
 from lastgood_server.node.log.members import Configuration, MemberRecord
 from tests.unit.cluster.consensus.little_cluster import LittleCluster

@@ -241,7 +241,7 @@ def test_read_on_a_follower_times_out_even_if_heartbeats_arrive(has_index):
 
 @pytest.mark.parametrize("has_index", [False, True])
 def test_read_outlasts_a_leader_stall_that_the_election_timeout_tolerates(has_index):
-    follower = follower_of_b(election_min_s=4, election_max_s=5, fallback_s=8)
+    follower = follower_of_b(election_min_s=4, election_max_s=5, quorum_timeout_s=8)
     read = start_read(follower)
     if has_index:
         respond_with_index(follower, 4)

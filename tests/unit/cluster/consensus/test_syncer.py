@@ -52,7 +52,7 @@ async def test_synced_entries_survive_reopening(
     if by_kernel:
         request.getfixturevalue("kernel")
     else:
-        monkeypatch.setattr(syncer, "kernel_sync", lambda: None)
+        monkeypatch.setattr(syncer, "try_create_kernel_sync", lambda: None)
     journal = RaftJournal.open(RealDisk(), str(tmp_path / "j"), CONFIG)
     running, durable = started(journal)
     for index in range(1, 400):  # over several segments, which the thread makes
@@ -85,7 +85,7 @@ async def test_failed_sync_is_not_retried(tmp_path: Path, monkeypatch: pytest.Mo
         real(self)
         raise OSError(errno.EIO, os.strerror(errno.EIO))
 
-    monkeypatch.setattr(KernelSync, "end", fails)
+    monkeypatch.setattr(KernelSync, "wait_for_result", fails)
     failed: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
     journal = RaftJournal.open(RealDisk(), str(tmp_path / "j"), CONFIG)
     running, durable = started(journal, failed=failed.set_result)

@@ -40,15 +40,15 @@ async def test_block_that_was_corrupted_before_it_was_sent_is_fetched_again(clus
     source, replaced = members.all
     await members.play(3, seconds=61)
     await replaced.replace()
-    parcel_for = run_copy.batch_for_gaps
+    batch_for_gaps = run_copy.batch_for_gaps
 
-    def corrupt_parcel_for(*arguments, **options):
-        parcel = parcel_for(*arguments, **options)
-        blocks = [(block._replace(**{part: getattr(block, part)[:-1]}), rows) for block, rows in parcel.blocks]
-        return parcel._replace(blocks=blocks)
+    def corrupt_batch_for_gaps(*arguments, **options):
+        batch = batch_for_gaps(*arguments, **options)
+        blocks = [(block._replace(**{part: getattr(block, part)[:-1]}), rows) for block, rows in batch.blocks]
+        return batch._replace(blocks=blocks)
 
     with monkeypatch.context() as patched:
-        patched.setattr(run_copy, "parcel_for", corrupt_parcel_for)
+        patched.setattr(run_copy, "batch_for_gaps", corrupt_batch_for_gaps)
         assert await members.fill() == ["complete", "waiting"]
     await members.wait(600)
     assert await members.fill() == ["complete", "complete"]

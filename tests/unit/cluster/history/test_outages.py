@@ -10,7 +10,7 @@ from unittest.mock import AsyncMock, MagicMock
 import pytest
 
 from lastgood.memento.anything import pack_anything
-from lastgood.memento.placing import lay_out_state, decode_layout
+from lastgood.memento.placing import decode_layout, lay_out_state
 from lastgood.repair.versions import find_rollback_targets
 from lastgood.requests import LogState, PostRollbacks
 from lastgood_server.cluster.answer import ProblemError, problem

@@ -128,7 +128,7 @@ def test_unwritable_slot_does_not_block_other_repairs(monkeypatch):
     job = begin(rig, Tx("a", [(2 * PAGE + 5, b"new")]))
     heap, bad = slot_of(rig, "a", 0)
     stored = heap.read_slots
-    monkeypatch.setattr(heap, "stored", lambda slot, count=1: b"" if slot == bad else stored(slot, count))
+    monkeypatch.setattr(heap, "read_slots", lambda slot, count=1: b"" if slot == bad else stored(slot, count))
     bench.repair()
     assert [one.slot for one in bench.repairer.corrupt_pages] == [bad], "the others are not called lost"
     assert bench.repairer.counts.repaired == len(bench.told) == 3
@@ -224,7 +224,9 @@ def test_a_page_of_any_version_in_the_window_is_found(seed):
                 kept.setdefault((page, leaf.version_of[page]), raw)
     assert len(kept) > 40
     for (page, version), raw in kept.items():
-        found = [step for step in page_content_candidates(rig.machine.registry, space.uid, page, version) if step is not None]
+        found = [
+            step for step in page_content_candidates(rig.machine.registry, space.uid, page, version) if step is not None
+        ]
         assert raw in found, (page, version)
     assert not list(page_content_candidates(rig.machine.registry, space.uid, 0, space.lvc + 5))
     assert not list(page_content_candidates(rig.machine.registry, 99, 0, 1))

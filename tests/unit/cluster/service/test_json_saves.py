@@ -101,7 +101,7 @@ def test_rollback_during_the_search_for_a_retry_is_not_reported_as_a_conflict(wo
         await asyncio.sleep(2)
         return await by_tx_id(*arguments)
 
-    with patch.object(RetryDetector, "by_tx_id", delayed):
+    with patch.object(RetryDetector, "find_response_by_tx_id", delayed):
         world.run(0.5)
     epoch = request(world, "postRollback", space="room", lvc=0).body["epoch"]
     world.run(3)

@@ -50,7 +50,7 @@ class Scripted:
 class Room:
     full = False
     quorum_lacks_disk_space = False
-    stuck = False
+    cannot_commit = False
 
     def refusal(self, raw: bytes) -> Refusal:
         return Refusal("storage_full", "no room")
@@ -138,7 +138,10 @@ def test_sequence_number_reused_for_another_request_type_is_refused(result: Any)
     """The answer of a write can't be told as that of a snapshot: trying to ended the leader, and the next one."""
     pipeline, consensus, _, ticks = make()
     replies: list[Any] = []
-    for operation in (TakeSnapshotsOp(["room"], ident=SessionRequestId(1, 1, 1)), Tx("room", [], ident=SessionRequestId(1, 1, 1))):
+    for operation in (
+        TakeSnapshotsOp(["room"], ident=SessionRequestId(1, 1, 1)),
+        Tx("room", [], ident=SessionRequestId(1, 1, 1)),
+    ):
         pipeline.submit(operation, 0, replies.append)
     ticks.run()
     consensus.proposed[0][1](EntryCommitted(9, [Replayed(result), Replayed(result)]))

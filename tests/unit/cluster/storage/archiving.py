@@ -71,7 +71,8 @@ class World:
         self.archivist = Archivist(
             member="n1", machine=self.rig.machine, undo=self.rig.undo, archive=self.archive, bytes_max=None,
             disks=SimpleNamespace(local_disk=self.disk), threads=Inline(), post=lambda work: work(), now=lambda: 0.0,
-            work_s=lambda: 0.0, wall_ms=lambda: self.wall_ms, age_ms_max=self.age_ms_max, changes_ms=self.detail_retention_ms,
+            work_s=lambda: 0.0, wall_ms=lambda: self.wall_ms, age_ms_max=self.age_ms_max,
+            changes_ms=self.detail_retention_ms,
         )  # fmt: skip
 
     def files(self) -> dict[Path, bytes]:

@@ -6,7 +6,7 @@ import pytest
 
 from lastgood_server.chaos.sim.disk import SimDisk
 from lastgood_server.cluster.storage import last_run
-from lastgood_server.cluster.storage.last_run import record_startup, record_clean_shutdown
+from lastgood_server.cluster.storage.last_run import record_clean_shutdown, record_startup
 
 
 def test_run_without_clean_shutdown_is_reported_as_cut_off() -> None:

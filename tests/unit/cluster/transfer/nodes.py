@@ -63,7 +63,7 @@ class Receiver:
 
 def assert_only_windows_live(node):
     """Nothing of an install that came to nothing is kept in the undo log."""
-    blobs = node.machine.registry.undo_book.blobs.values()
+    blobs = node.machine.registry.undo_index.blobs.values()
     assert node.storage.undo.live_bytes == sum(
         FRAME_HEADER_BYTES + size for blob in blobs for _, size in stored_pieces(blob.pieces)
     )

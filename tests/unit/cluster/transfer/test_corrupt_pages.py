@@ -50,7 +50,7 @@ async def test_page_corrupted_after_planning_is_fetched(world, tmp_path, calls):
     def rots_first(manifest):
         if not looked:
             heap, slot = rot(receiver.node, 8)
-            looked.append(heap.reread(slot))
+            looked.append(heap.reverify_slot(slot))
         return install(manifest)
 
     receiver.fetcher._install = rots_first
@@ -67,7 +67,7 @@ async def test_page_that_no_member_has_is_marked_lost_and_the_rest_is_installed(
     first.checkpoint()
     heap, slot = rot(first, 9)
     if noticed:
-        heap.reread(slot)
+        heap.reverify_slot(slot)
     receiver = Receiver(tmp_path / "empty", calls, limits=WIDE)
     await receiver.install(Sender(first, calls, world), 3)
     assert heap.rotten == {slot} and len(receiver.node.heaps.get(4096).rotten) == 1

@@ -203,12 +203,12 @@ def test_slots_of_unused_leaves_are_freed_over_several_ticks(world, monkeypatch)
     for row in heap.take(20 * 256).reshape(-1, 256):
         block = bytearray(16 * 256)
         np.frombuffer(block, np.uint32)[512:768] = row
-        heap.released.append(block)
-    slots, turns = heap.slots, [len(heap.released)]
+        heap.pending_releases.append(block)
+    slots, turns = heap.slots, [len(heap.pending_releases)]
 
     def on_loop(work):
         found = work()
-        turns.append(len(heap.released))
+        turns.append(len(heap.pending_releases))
         return found
 
     assert len(allocate_slots(on_loop, heap, heap.free_slots + 19 * 256, lambda nbytes: None)) and heap.slots == slots

@@ -20,7 +20,7 @@ MIB = 1 << 20
 def twins(world, leaves):
     """Two sources with the same content, in other slots."""
     first, second = world.source("first", seed=5).fill(leaves), world.source("second", seed=5)
-    second.heap.ensure(9)
+    second.heap.ensure_free_slots(9)
     second.spare = [second.heap.alloc() for _ in range(9)]
     return first, second.fill(leaves)
 

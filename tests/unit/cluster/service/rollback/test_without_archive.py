@@ -99,7 +99,7 @@ async def test_idle_rooms_are_unchanged_and_recently_deleted_rooms_are_restored(
         leader.one(ops.DeleteSpaceOp(name))
     for _ in range(150):
         write(leader, "busy", bytes(1_000))
-    assert leader.registry.undo_book.meta.emptied_through > (0, 0)
+    assert leader.registry.undo_index.meta.emptied_through > (0, 0)
     planned, done = await leader.ask(at=at, dry_run=True), await leader.ask(at=at)
     assert (planned.changed, planned.restored) == (done.changed, done.restored) and done.restored == 4
     assert contents(leader) == [b"good"] * 10
