@@ -163,7 +163,12 @@ def everything(node: DurableNode) -> dict[str, object]:
         "events": (registry.events.seq, registry.events.dropped, machine.events(0, limit=10_000)),
         "undo": (registry.undo_index.bytes, registry.undo_index.retained_bytes, registry.undo_index.meta),
         "level": (registry.level, registry.lineage, registry.has_atomic_saves, registry.purged_ms, registry.kv.meta),
-        "deleted": (registry.deleted_spaces[:], registry.deleted_bytes, dict(registry.covered_deletions), registry.covered_bytes),
+        "deleted": (
+            registry.deleted_spaces[:],
+            registry.deleted_bytes,
+            dict(registry.covered_deletions),
+            registry.covered_bytes,
+        ),
         **{
             f"table {name}": {
                 key: msgspec.msgpack.decode(msgspec.msgpack.encode(table.find(key))) for key in table.names()
@@ -172,7 +177,8 @@ def everything(node: DurableNode) -> dict[str, object]:
             if name != BLOB.name
         },
         "followed": {
-            uid: (s.seen, s.taken, s.gone, s.previous_settings, s.window.first_lvc) for uid, s in registry.by_uid.items()
+            uid: (s.seen, s.taken, s.gone, s.previous_settings, s.window.first_lvc)
+            for uid, s in registry.by_uid.items()
         },
     }
 

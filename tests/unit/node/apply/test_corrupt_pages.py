@@ -184,7 +184,7 @@ def test_repair_fails_if_the_disk_does_not_store_the_correct_bytes(monkeypatch):
     heap, slot = slot_of(rig, "a", 1)
     rotter.rot(heap, slot, unread=True)
     assert not heap.reverify_slot(slot)
-    monkeypatch.setattr(heap, "stored", lambda slot: b"\0" * PAGE)
+    monkeypatch.setattr(heap, "read_slots", lambda slot: b"\0" * PAGE)
     with pytest.raises(SlotStillCorrupt, match=f"slot {slot}"):
         heap.restore({slot: b"x" * PAGE})
     assert heap.rotten == {slot} and heap.flag_of[slot] == HASHED

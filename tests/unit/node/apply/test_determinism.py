@@ -8,9 +8,9 @@ from lastgood_server.node.log.commands import (
     BulkSnapshotOp,
     CreateSpaceOp,
     PastMoment,
-    RollbackTargetState,
     RecallSpacesOp,
     RollbackSpacesOp,
+    RollbackTargetState,
     TakeSnapshotsOp,
     Tick,
     Tx,
@@ -24,7 +24,9 @@ def test_rollback_to_prepared_state_with_current_pages_is_identical_after_restar
     node.apply(CreateSpaceOp("a1"), now_ms=1_000)
     node.apply(Tx("a1", [(0, memoryview(b"bad!"))]), Tx("a1", [], size=0), now_ms=2_000)
     (taken,) = node.apply(BulkSnapshotOp("a", 9), now_ms=3_000)
-    node.apply(RecallSpacesOp(taken.index, [RollbackTargetState(node.machine.space("a1").uid, 2, 0, 0, [])]), now_ms=3_000)
+    node.apply(
+        RecallSpacesOp(taken.index, [RollbackTargetState(node.machine.space("a1").uid, 2, 0, 0, [])]), now_ms=3_000
+    )
     node.checkpoint()
     twin = DurableNode(str(tmp_path / "twin"), list(node.log))
     node.close()

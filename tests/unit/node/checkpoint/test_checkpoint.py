@@ -8,8 +8,8 @@ import pytest
 
 from lastgood_server.chaos.sim.disk import SimDisk, SimFile
 from lastgood_server.node.checkpoint.ballast import Ballast
-from lastgood_server.node.checkpoint.row_index import RowIndex
 from lastgood_server.node.checkpoint.recovery import load_checkpoint
+from lastgood_server.node.checkpoint.row_index import RowIndex
 from lastgood_server.node.checkpoint.rows import CHECKPOINT_VERSION, LEAF, TABLES, unpack_leaf_ids
 from lastgood_server.node.checkpoint.store import CheckpointDiskFull, CheckpointStore
 from lastgood_server.node.log.commands import (

@@ -19,9 +19,9 @@ from lastgood_server.node.checkpoint.rows import (
     RAW_BLOCK,
     SPACE,
     TABLES,
+    append_checksum,
     have_valid_checksums,
     pack_leaf,
-    append_checksum,
     unpack_leaf,
     verify_and_strip_checksum,
 )

@@ -114,7 +114,7 @@ def test_corrupt_journal_segment_is_reported_and_can_be_dropped(tmp_path):
 
 
 def test_corrupt_undo_record_is_reported(node, tmp_path):
-    book = node.machine.registry.undo_book
+    book = node.machine.registry.undo_index
     report, told = ScrubReport(), []
 
     def damaged(blob, damage):

@@ -50,7 +50,9 @@ def test_batch_verification_finds_exactly_the_corrupt_slots(heap: Heap, count: i
 def test_unreadable_sector_affects_only_its_page(heap: Heap, monkeypatch: pytest.MonkeyPatch) -> None:
     read, slots = heap.read_slots, np.array(held(heap), np.uint32)
     lost = int(slots[77])
-    monkeypatch.setattr(heap, "stored", lambda slot, count=1: b"" if slot <= lost < slot + count else read(slot, count))
+    monkeypatch.setattr(
+        heap, "read_slots", lambda slot, count=1: b"" if slot <= lost < slot + count else read(slot, count)
+    )
     assert slots[~verify_slots(heap, slots)].tolist() == [lost]
 
 

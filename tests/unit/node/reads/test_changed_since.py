@@ -14,11 +14,11 @@ from lastgood_server.node.log.commands import (
     OpenUpdateOp,
     PastMoment,
     PrepareSpacesOp,
-    RollbackTargetState,
     RecallSpacesOp,
     Replacement,
     RestoreSpaceOp,
     RollbackSpacesOp,
+    RollbackTargetState,
     StagePart,
     TakeSnapshotsOp,
     Tick,
@@ -79,7 +79,9 @@ class World:
         counter = run_to_completion(machine.rollback_reader.find_counter_in_slices(at_ms))
         snapshot_index = rig.one(BulkSnapshotOp(prefix, counter)).index
         between()
-        since = run_to_completion(machine.rollback_reader.find_changed_spaces_in_slices(prefix, at_ms, counter, snapshot_index))
+        since = run_to_completion(
+            machine.rollback_reader.find_changed_spaces_in_slices(prefix, at_ms, counter, snapshot_index)
+        )
         if isinstance(since, Refusal):
             return since
         take, small, packed = machine.registry.bulk.snapshot_at_index(snapshot_index), [], []
@@ -92,7 +94,9 @@ class World:
             writes = [(0, memoryview(text))] if text else []
             if self.rng.random() < 0.2:
                 rig.one(StagePart("large", 0, writes))
-                large = RecallSpacesOp(snapshot_index, [RollbackTargetState(space.uid, base, 0, len(text), [])], "large", 1)
+                large = RecallSpacesOp(
+                    snapshot_index, [RollbackTargetState(space.uid, base, 0, len(text), [])], "large", 1
+                )
                 assert isinstance(rig.one(large), NoResult)
             elif self.rng.random() < self.packs:
                 pages = [text[at : at + 4096].ljust(4096, b"\0") for at in range(0, len(text), 4096)]
@@ -219,12 +223,14 @@ def test_scan_yields_for_each_space_that_it_may_unpack() -> None:
     rig.now_ms += 60_000
     rig.apply(*[Tx(name, [(0, memoryview(b"x"))]) for name in names])
     snapshot_index = rig.one(BulkSnapshotOp("a", counter)).index
-    found = run_to_completion(rig.machine.rollback_reader.find_changed_spaces_in_slices("a", at_ms, counter, snapshot_index))
+    found = run_to_completion(
+        rig.machine.rollback_reader.find_changed_spaces_in_slices("a", at_ms, counter, snapshot_index)
+    )
     *pieces, told = rig.machine.rollback_reader.find_past_states_in_slices(found.changed, at_ms, snapshot_index)
     assert sorted(found.changed) == sorted(names) and len(pieces) >= len(names)
-    assert {(one.base_lvc, one.lvc, one.size) for one in told.older_states} == {(1, 0, 0)} and told.processed_count == len(
-        names
-    )
+    assert {(one.base_lvc, one.lvc, one.size) for one in told.older_states} == {
+        (1, 0, 0)
+    } and told.processed_count == len(names)
 
 
 def test_rollback_of_many_spaces_yields_to_other_work() -> None:

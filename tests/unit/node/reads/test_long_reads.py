@@ -131,7 +131,9 @@ def test_versions_are_listed_newest_first() -> None:
 
 def test_version_list_ends_at_concurrently_dropped_records(rig: Rig) -> None:
     newest, chance = rig.machine.space("a").lvc, random.Random(11)
-    found, _ = drive(rig, rig.machine.version_reader.list_versions_in_slices("a", limit=1000), lambda: write(rig, chance))
+    found, _ = drive(
+        rig, rig.machine.version_reader.list_versions_in_slices("a", limit=1000), lambda: write(rig, chance)
+    )
     assert [row.lvc for row in found] == list(range(newest, newest - len(found), -1))
     assert 100 < len(found) < WRITES
     slices = rig.machine.version_reader.list_versions_in_slices("a")
@@ -316,10 +318,14 @@ def purge(rig: Rig) -> None:
 @pytest.mark.parametrize(
     "begin",
     [
-        pytest.param(lambda machine, _: machine.version_reader.read_reverse_deltas_in_slices("a", 1, 8), id="steps back"),
-        pytest.param(lambda machine, _: machine.version_reader.version_slices("a"), id="versions"),
+        pytest.param(
+            lambda machine, _: machine.version_reader.read_reverse_deltas_in_slices("a", 1, 8), id="steps back"
+        ),
+        pytest.param(lambda machine, _: machine.version_reader.list_versions_in_slices("a"), id="versions"),
         pytest.param(lambda machine, _: machine.version_reader.pin_version_in_slices("a", 2), id="old state"),
-        pytest.param(lambda machine, ms: machine.version_reader.find_lvc_at_time_in_slices("a", ms, "n1"), id="version at a time"),
+        pytest.param(
+            lambda machine, ms: machine.version_reader.find_lvc_at_time_in_slices("a", ms, "n1"), id="version at a time"
+        ),
         pytest.param(
             lambda machine, ms: changed_since.find_changed_since(machine.registry, "", ms, 99, 0, True), id="changes"
         ),

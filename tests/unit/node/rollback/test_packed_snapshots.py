@@ -72,7 +72,7 @@ def test_packed_and_unpacked_paths_produce_the_same_state(tmp_path, monkeypatch,
         followed.append(self._registry is short.machine.registry and follow_packed(self, space, name))
         return followed[-1]
 
-    monkeypatch.setattr(CatchUp, "follow_packed", on_one_node)
+    monkeypatch.setattr(CatchUp, "try_apply_pending_packed", on_one_node)
     for node in (short, long):
         node.apply(*[CreateSpaceOp(name, policy=policy) for name, policy in POLICIES.items()], now_ms=0)
     for now_ms in range(0, 250_000, 500):

@@ -94,4 +94,7 @@ def test_rollback_history_outlasts_snapshots_and_marks_its_truncation() -> None:
     rig.machine.restore(rig.machine.freeze(whole=True))
     space = rig.machine.registry.by_name["a1"]
     assert space.rollbacks[0] == (4, 0, count.FORGOTTEN)
-    assert count.changes_since(space, 4) is None and len(count.rolled_back_versions(space, space.lvc)) == count.ROLLBACKS_MAX - 1
+    assert (
+        count.changes_since(space, 4) is None
+        and len(count.rolled_back_versions(space, space.lvc)) == count.ROLLBACKS_MAX - 1
+    )

@@ -74,7 +74,9 @@ def test_removed_labels_are_bounded_and_can_be_reused(rig):
     rig.apply(CreateSpaceOp("a", policy={"labelled": 1}))
     rig.apply(*(TakeSnapshotsOp(["a"], label=f"v{number}") for number in range(REMOVED_LABELS_MAX + 3)))
     space = rig.machine.registry.by_name["a"]
-    assert [removed.label for removed in space.removed] == [f"v{number}" for number in range(2, REMOVED_LABELS_MAX + 2)]
+    assert [removed.label for removed in space.removed_labels] == [
+        f"v{number}" for number in range(2, REMOVED_LABELS_MAX + 2)
+    ]
     rig.apply(*(TakeSnapshotsOp(["a"], label="v5") for _ in range(3)))
     assert rig.machine.snapshot("a", "@v5").id == REMOVED_LABELS_MAX + 6
 

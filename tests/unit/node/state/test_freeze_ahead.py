@@ -10,7 +10,15 @@ import pytest
 
 import lastgood_server.node.state.freeze
 import lastgood_server.node.state.freeze_ahead
-from lastgood_server.node.log.commands import CreateSpaceOp, DeleteSpaceOp, Key, OpenSessionOp, SessionRequestId, Tick, Tx
+from lastgood_server.node.log.commands import (
+    CreateSpaceOp,
+    DeleteSpaceOp,
+    Key,
+    OpenSessionOp,
+    SessionRequestId,
+    Tick,
+    Tx,
+)
 from lastgood_server.node.log.levels import FAIR_EVICTION
 from lastgood_server.node.pages.heap import COLLECT_BATCH_LEAVES
 from lastgood_server.node.state import idempotency
@@ -142,7 +150,7 @@ def test_each_tick_captures_a_bounded_number_of_images(tmp_path, monkeypatch):
     made: list[int] = []
     image, key_image = lastgood_server.node.state.freeze.pack, idempotency.IdempotencyKeyImage
     monkeypatch.setattr(lastgood_server.node.state.freeze, "pack", lambda *a: made.append(1) or image(*a))
-    monkeypatch.setattr(idempotency, "KeyImage", lambda *a: made.append(1) or key_image(*a))
+    monkeypatch.setattr(idempotency, "IdempotencyKeyImage", lambda *a: made.append(1) or key_image(*a))
     monkeypatch.setattr(lastgood_server.node.state.freeze_ahead, "SPACES_AHEAD", 7)
     monkeypatch.setattr(lastgood_server.node.state.freeze_ahead, "ROWS_PER_TICK", 7)
     turns = []

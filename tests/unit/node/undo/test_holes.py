@@ -60,7 +60,9 @@ def play(node: DurableNode, rounds: int) -> int:
 
 def holes(node: DurableNode) -> int:
     return sum(
-        position == HOLE_POSITION for blob in node.machine.registry.undo_index.blobs.values() for position, _ in blob.pieces
+        position == HOLE_POSITION
+        for blob in node.machine.registry.undo_index.blobs.values()
+        for position, _ in blob.pieces
     )
 
 

@@ -18,8 +18,8 @@ from lastgood_server.node.log.commands import (
     TakeSnapshotsOp,
     Tick,
     Tx,
-    make_drop_stage_op,
     encode_command,
+    make_drop_stage_op,
 )
 from lastgood_server.node.log.levels import EVICT_AT_ENTRY_END, FAIR_EVICTION, LEVEL
 from lastgood_server.node.log.limits import HOUR_MS, StateLimits
@@ -161,7 +161,11 @@ def test_staged_parts_expire_and_are_bounded():
 def test_staged_parts_are_discarded_by_a_refused_commit_or_a_drop():
     rig = Rig()
     rig.apply(CreateSpaceOp("a"))
-    commits = [Tx("a", [], stage="up", stage_parts=2), Tx("a", [], lvc=7, stage="up", stage_parts=1), make_drop_stage_op("up")]
+    commits = [
+        Tx("a", [], stage="up", stage_parts=2),
+        Tx("a", [], lvc=7, stage="up", stage_parts=1),
+        make_drop_stage_op("up"),
+    ]
     for commit, refusal in zip(commits, ("no_leader", "conflict", "not_found"), strict=True):
         assert rig.one(StagePart("up", 0, [(0, b"x" * 600)])) == NoResult()
         assert rig.machine.registry.stages.nbytes == 664
