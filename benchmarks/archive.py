@@ -60,7 +60,7 @@ def large(everything: bool) -> Iterator[Writes]:
     while True:
         for player in state["players"] if everything else rng.sample(state["players"], 1):
             player["at"] = [place + rng.gauss(0, 1) for place in player["at"]]
-        placed, writes = place(pack_anything(state), PAGE, placed)
+        placed, writes = lay_out_state(pack_anything(state), PAGE, placed)
         yield writes
 
 

@@ -239,7 +239,9 @@ class RandomLog:
         """Some of the spaces that the last `BulkSnapshotOp` covers."""
         prefix, then = self.prepared
         uids = [*self.registry.spaces.uids.values(), *(uid for _, uid, _ in self.registry.deleted_spaces)]
-        spaces = [self.registry.metadata_of(uid) for uid in sorted(uids) if uid <= then.epoch_counter and self.maybe(True)]
+        spaces = [
+            self.registry.metadata_of(uid) for uid in sorted(uids) if uid <= then.epoch_counter and self.maybe(True)
+        ]
         return [space for space in spaces if space is not None and space.lvc and space.name.startswith(prefix)]
 
     def replacement(self, space: SpaceState) -> ops.Replacement:
@@ -466,7 +468,9 @@ class RandomLog:
 
     def write_in_random_session(self) -> ops.LogOperation:
         index = self.replay.index
-        request_id = ops.SessionRequestId(self.rng.choice(SESSION_IDS), index + self.rng.randrange(5), max(0, index - 9))
+        request_id = ops.SessionRequestId(
+            self.rng.choice(SESSION_IDS), index + self.rng.randrange(5), max(0, index - 9)
+        )
         return ops.Tx(self.name(), self.writes(), request_id)
 
     # ------------------------------------------------------------ operations of level 7

@@ -20,7 +20,7 @@ pytestmark = pytest.mark.cluster
 NODE = """
 import errno, os, sys
 from lastgood_server.wal import kernel_sync
-kernel_sync.kernel_sync = lambda: None  # or syncs would go past the function below
+kernel_sync.try_create_kernel_sync = lambda: None  # or syncs would go past the function below
 from lastgood_server.cluster.node_main import main
 sync = os.fdatasync
 def fdatasync(fd):
