@@ -11,7 +11,13 @@ from lastgood_server.wal.undo_log import UndoLog
 
 
 def sample_node_gauges(
-    metrics: Metrics, *, replica: Replica, machine: StateMachine, journal: RaftJournal, undo: UndoLog, disks: DiskMonitor
+    metrics: Metrics,
+    *,
+    replica: Replica,
+    machine: StateMachine,
+    journal: RaftJournal,
+    undo: UndoLog,
+    disks: DiskMonitor,
 ) -> None:
     """Sets the gauges from existing counters. It may iterate over the spaces in use, but never over their pages."""
     registry = machine.registry

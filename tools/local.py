@@ -25,7 +25,7 @@ from typing import Any, ClassVar, Final
 
 from lastgood_server.cluster.config import load_config, non_default_fields
 from lastgood_server.cluster.security.tokens import is_token_table
-from lastgood_server.cluster.storage.directory_lock import lock_holder_pid, find_pid_by_config
+from lastgood_server.cluster.storage.directory_lock import find_pid_by_config, lock_holder_pid
 from lastgood_server.tools import local_secrets
 from lastgood_server.tools.local_config import (
     HOST,

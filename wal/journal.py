@@ -115,7 +115,9 @@ class RaftJournal:
         self._last_read_entry: Entry | None = None  # caches the last entry that `entry` read from disk
 
     @classmethod
-    def open(cls, disk: Disk, directory: str, config: JournalConfig, incarnation: bytes = NO_INCARNATION) -> RaftJournal:
+    def open(
+        cls, disk: Disk, directory: str, config: JournalConfig, incarnation: bytes = NO_INCARNATION
+    ) -> RaftJournal:
         """Opens or creates the journal, discards a torn tail, and makes all other records durable.
 
         `incarnation` is the data directory's random ID. Raises Corrupt if a segment belongs to another directory or
@@ -182,7 +184,9 @@ class RaftJournal:
             else:
                 segment = self._segment_of(index)
                 # Entries in memory may not be written yet.
-                disk_stop = min(stop, segment.stop_index, self.entry_cache.first_index if self.entry_cache.entries else stop)
+                disk_stop = min(
+                    stop, segment.stop_index, self.entry_cache.first_index if self.entry_cache.entries else stop
+                )
                 batch = self._read_entries(segment, index, disk_stop, remaining_bytes)
             for entry in batch:
                 command, _, _ = entry

@@ -450,7 +450,9 @@ class UndoLog:
 
     def pin_live_segments(self) -> UndoSegmentPin:
         """Keeps the currently live records readable, even if they are released, until the result is discarded."""
-        pin = UndoSegmentPin(frozenset(segment_id for segment_id, segment in self._segments.items() if segment.live_bytes))
+        pin = UndoSegmentPin(
+            frozenset(segment_id for segment_id, segment in self._segments.items() if segment.live_bytes)
+        )
         self._pins.add(pin)
         return pin
 

@@ -12,8 +12,8 @@ from lastgood_server.node.checkpoint.rows import (
     SnapshotRow,
     SpaceRow,
     WindowRow,
-    decode,
     append_checksum,
+    decode,
     unpack_leaf,
     unpack_table,
     verify_and_strip_checksum,
@@ -56,7 +56,9 @@ def checkpoint_row(raw: bytes) -> None:
     if not raw:
         return
     row_type = ROW_TYPES[raw[0] % len(ROW_TYPES)]
-    value = verify_and_strip_checksum(FILE_PATH, "t", b"k", append_checksum(b"k", raw[1:]))  # adds a checksum, then verifies and removes it
+    value = verify_and_strip_checksum(
+        FILE_PATH, "t", b"k", append_checksum(b"k", raw[1:])
+    )  # adds a checksum, then verifies and removes it
     try:
         decode(value, row_type, FILE_PATH)
     except Corrupt as error:

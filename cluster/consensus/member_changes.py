@@ -19,8 +19,8 @@ from lastgood_server.cluster.consensus.core_state import CoreState
 from lastgood_server.cluster.consensus.membership import Membership
 from lastgood_server.cluster.consensus.progress import Progress
 from lastgood_server.cluster.consensus.seams import (
-    MemberChangeDeclined,
     EntryCommitted,
+    MemberChangeDeclined,
     NotLeader,
     NotSubmitted,
     Outcome,
@@ -65,7 +65,9 @@ class MembershipChanger:
                 # Until the entry that added the member is committed, it can be lost with its leader.
                 return done(EntryCommitted(0, None) if self._is_ready_for_change() else PREVIOUS_CHANGE_PENDING)
             return done(
-                MemberChangeDeclined("conflict", f"{member.id} is a member, with other addresses: update it, or remove it first")
+                MemberChangeDeclined(
+                    "conflict", f"{member.id} is a member, with other addresses: update it, or remove it first"
+                )
             )
         conflict = _address_conflict(member, with_addresses) or self._conflicting_change(None)
         if conflict is not None:
@@ -87,7 +89,9 @@ class MembershipChanger:
         member = configuration.find(addresses.id)
         if member is None:
             return done(
-                MemberChangeDeclined("not_found", f"there is no member {addresses.id!r}; there are {_member_ids(configuration)}")
+                MemberChangeDeclined(
+                    "not_found", f"there is no member {addresses.id!r}; there are {_member_ids(configuration)}"
+                )
             )
         updated_member = msgspec.structs.replace(
             member, raft=addresses.raft, bulk=addresses.bulk, http=addresses.http, since=configuration.number + 1
@@ -108,7 +112,9 @@ class MembershipChanger:
             return done(PREVIOUS_CHANGE_PENDING)
         if member is None:
             return done(
-                MemberChangeDeclined("not_found", f"there is no member {member_id!r}; there are {_member_ids(configuration)}")
+                MemberChangeDeclined(
+                    "not_found", f"there is no member {member_id!r}; there are {_member_ids(configuration)}"
+                )
             )
         conflict = self._conflicting_change(member_id)
         if conflict is not None:

@@ -123,7 +123,7 @@ class ClusterHistory:
         peers = [] if is_local else self._peers.members
         for peer in peers:
             if gaps and (coverage := await self._peers.query(peer, GetCoverage(uid, low, high))) is not None:
-                common_gaps = _intersect_gaps(gaps, coverage.holes)
+                common_gaps = _intersect_gaps(gaps, coverage.missing_ranges)
                 has_copied = coverage.copy_age_s <= self._peers.now() - began_s
                 reader_may_have_missed_it = failed_peers and (peer in failed_peers or has_copied)
                 if reader_may_have_missed_it and common_gaps != gaps:
@@ -193,7 +193,7 @@ class ClusterHistory:
         if boundaries:
             for peer in self._peers.members:
                 if (coverage := await self._peers.query(peer, GetCoverage(uid, low, high))) is not None:
-                    boundaries.update(*coverage.holes)
+                    boundaries.update(*coverage.missing_ranges)
         authors = {}
         for start, stop in pairwise(sorted({low, high, *boundaries})):
             best_authors = await self.own_authors(uid, start, stop)

@@ -86,7 +86,9 @@ class GapFiller:
         runs = archivist.archive.changes.opened
         error = archivist.error
         summary = GapSummary() if runs is None else runs.gaps.summary
-        knows_gaps = self._is_current and archivist.recorder.knows_all_gaps and runs is not None and runs.gaps.is_complete
+        knows_gaps = (
+            self._is_current and archivist.recorder.knows_all_gaps and runs is not None and runs.gaps.is_complete
+        )
         if error:
             state = "unavailable"
         elif not summary.open:

@@ -71,7 +71,7 @@ class GetSteps(_Query):
 
 
 class GetRuns(_Query):
-    """Requests archived changes for the gaps. See `run_copy.parcel_for` for the arguments.
+    """Requests archived changes for the gaps. See `run_copy.batch_for_gaps` for the arguments.
 
     The response also states whether the member has archived the log up to `index`. Only then does an empty batch mean
     that it lacks these changes.

@@ -80,7 +80,9 @@ class SampleSweep:
                 elif offers.is_conclusive:
                     settled_gaps.append(gap)
                     if not offers.has_complete_source:
-                        unsampled = await self._run_on_samples(gap, partial(sample_copy.newest_unsampled_range, gap=gap))
+                        unsampled = await self._run_on_samples(
+                            gap, partial(sample_copy.newest_unsampled_range, gap=gap)
+                        )
                         if unsampled is not None:
                             await self._finish_range(gap, is_filled=False)
             self._sweep.raise_if_interrupted()
@@ -147,7 +149,9 @@ class SampleSweep:
 
     async def _finish_range(self, unsampled: Gap, *, is_filled: bool) -> None:
         """Records that no more samples are available for a range. Unless it `is_filled`, its history is lost."""
-        await self._write_samples(unsampled, partial(sample_copy.finish_unsampled_range, unsampled=unsampled, is_filled=is_filled))
+        await self._write_samples(
+            unsampled, partial(sample_copy.finish_unsampled_range, unsampled=unsampled, is_filled=is_filled)
+        )
         if not is_filled:
             await self._archivist.thread.do(partial(self._archivist.archive.abandon_gap, unsampled, GapKind.SAMPLES))
 
@@ -157,7 +161,9 @@ class SampleSweep:
         Returns False or None if this node cannot store the result. If the member fails, it returns True, so that the
         caller tries the remaining members.
         """
-        has_spanning_delta = await self._run_on_samples(unsampled, partial(sample_copy.has_delta_across, unsampled=unsampled))
+        has_spanning_delta = await self._run_on_samples(
+            unsampled, partial(sample_copy.has_delta_across, unsampled=unsampled)
+        )
         if offer.can_supply_rows and not has_spanning_delta:
             response = await self._request_samples(peer, [unsampled], with_rows=True)
             if response:

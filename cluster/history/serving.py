@@ -150,4 +150,6 @@ class HistoryServer:
     async def _offer_samples(self, archivist: Archivist, query: messages.GetSamples) -> object:
         if self._machine.applied_index < query.index:
             return None
-        return await archivist.thread.do(partial(_make_offers, archivist.archive, query, archivist.recorder.knows_all_gaps))
+        return await archivist.thread.do(
+            partial(_make_offers, archivist.archive, query, archivist.recorder.knows_all_gaps)
+        )

@@ -112,7 +112,10 @@ class NodeRepairs:
             journal_steps(storage.journal, report, log_repairer.report_journal_damage),
             row_steps(self._keeper.checkpointer, report, log_repairer.report_checkpoint_damage),
             undo_steps(
-                lambda: storage.machine.registry.undo_index, storage.stored.undo, report, log_repairer.report_undo_damage
+                lambda: storage.machine.registry.undo_index,
+                storage.stored.undo,
+                report,
+                log_repairer.report_undo_damage,
             ),
             heap_steps(storage.heaps, report),
         ]

@@ -21,7 +21,9 @@ class LastGoodSearch:
     the attributes hold its results.
     """
 
-    def __init__(self, job: SpaceSearchJob, criteria: RollbackCriteria, bad_bindings: list[Binding], deadline_s: float) -> None:
+    def __init__(
+        self, job: SpaceSearchJob, criteria: RollbackCriteria, bad_bindings: list[Binding], deadline_s: float
+    ) -> None:
         self.good_contents: dict[Binding, bytes] = {}  # the newest good content of each group
         self.source_steps: list[int] = []  # indexes of the steps that lead to these contents
         self.good_groups_by_lvc: dict[int, list[int]] = {}  # as positions in the list of bad groups
@@ -31,7 +33,9 @@ class LastGoodSearch:
         self.waypoints: dict[int, bytes] = {}  # by step: the contents that a continuation of this search needs
         self._run(job, criteria, bad_bindings, deadline_s)
 
-    def _run(self, job: SpaceSearchJob, criteria: RollbackCriteria, bad_bindings: list[Binding], deadline_s: float) -> None:
+    def _run(
+        self, job: SpaceSearchJob, criteria: RollbackCriteria, bad_bindings: list[Binding], deadline_s: float
+    ) -> None:
         judge = OlderVersionJudge(criteria, job.content, bad_bindings)
         pending_groups = criteria.group_verdicts(dict.fromkeys(bad_bindings, True))
         groups = list(pending_groups)

@@ -11,7 +11,9 @@ from lastgood_server.wal.checks import Corrupt
 
 
 class PageRepairs(Protocol):
-    def when_settled(self, damage: RepairableCorruption, timeout_s: float, done: Callable[[str | None], None]) -> None:
+    def call_when_repaired(
+        self, damage: RepairableCorruption, timeout_s: float, done: Callable[[str | None], None]
+    ) -> None:
         """Calls `done(None)` when the read can be retried, or `done(reason)` after `timeout_s`."""
 
 

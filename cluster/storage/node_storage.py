@@ -93,12 +93,19 @@ def open_node(config: NodeConfig, system: StorageSystem, pool: Pool, post: Post)
 class NodeStorage:
     """The open files in the directory `config.data`, and a state machine restored from the newest durable checkpoint.
 
-    If the state was corrupt, `damage` is the reason, and `needs_snapshot_transfer` is True if a snapshot transfer is needed before
-    any entry is applied. Opening raises FolderDamaged for corruption that no peer can repair, FailStop or OSError.
+    If the state was corrupt, `damage` is the reason, and `needs_snapshot_transfer` is True if a snapshot transfer is
+    needed before any entry is applied. Opening raises FolderDamaged for corruption that no peer can repair, FailStop or
+    OSError.
     """
 
     def __init__(
-        self, config: NodeConfig, system: StorageSystem, pool: Pool | Executor, post: Post, *, owner: bytes = NO_INCARNATION
+        self,
+        config: NodeConfig,
+        system: StorageSystem,
+        pool: Pool | Executor,
+        post: Post,
+        *,
+        owner: bytes = NO_INCARNATION,
     ) -> None:
         """`post` runs a call on the event loop, and `owner` is the unique ID (incarnation) of the data directory."""
         directory = self._directory = posixpath.normpath(config.data)

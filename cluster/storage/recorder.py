@@ -385,7 +385,9 @@ class Recorder:
             self._restart_reconciliation()
         return has_failed
 
-    async def _commit_progress(self, runs: ChangesDatabase, position: int, complete_until: tuple[int, int] | None = None) -> None:
+    async def _commit_progress(
+        self, runs: ChangesDatabase, position: int, complete_until: tuple[int, int] | None = None
+    ) -> None:
         """Stores the position at which reading of the undo log resumes after a restart, and commits.
 
         `complete_until` advances the (time, log index) up to which all archived versions are known to be current.
@@ -437,7 +439,9 @@ class Recorder:
             if collector.has_gap:
                 self._restart_reconciliation()
             for records in await self._run_on_thread(partial(_records_by_block, collector, batch_uids, copies)):
-                add = partial(ChangesDatabase.add, records=records, copies=copies, oversized_uids=collector.oversized_uids)
+                add = partial(
+                    ChangesDatabase.add, records=records, copies=copies, oversized_uids=collector.oversized_uids
+                )
                 await self._run_and_register_gaps(partial(add, gapless_since_ms=self.gapless_since_ms))
             if self._unreconciled:  # the records of a space may all be from before a gap
                 newest = await self._run_on_thread(

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from lastgood_server.cluster.consensus.applying import REPLAYED_SUFFIX
-from lastgood_server.cluster.storage.halt_file import HALT_FILE, FAILED_ENTRY_PATTERN
+from lastgood_server.cluster.storage.halt_file import FAILED_ENTRY_PATTERN, HALT_FILE
 from lastgood_server.node.log.commands import Skip
 from lastgood_server.wal.checks import FailStop
 from lastgood_server.wal.disk import Disk, install_file

@@ -47,7 +47,9 @@ class PageFinder:
     def _find_by_version(self, request: np.ndarray) -> bytes | None:
         """Searches the live state, where a page may not be hashed yet, and older states for the requested version."""
         registry = self._machine.registry
-        candidates = page_content_candidates(registry, int(request["uid"]), int(request["page"]), int(request["version"]))
+        candidates = page_content_candidates(
+            registry, int(request["uid"]), int(request["page"]), int(request["version"])
+        )
         try:
             while True:
                 has_more, page = self._on_loop(lambda: _next_candidate(candidates))

@@ -25,7 +25,7 @@ from lastgood_server.cluster.transfer.progress_file import KEY_BYTES
 from lastgood_server.cluster.transfer.receiver import FetchRequest
 from lastgood_server.cluster.transfer.slot_pool import SlotPool
 from lastgood_server.node.pages.digest import DIGEST_BYTES
-from lastgood_server.node.pages.heap import U8Array, CorruptSlot, Heap
+from lastgood_server.node.pages.heap import CorruptSlot, Heap, U8Array
 
 CHUNKS_PER_REQUEST: Final = 256
 LEAVES_PER_REQUEST: Final = 64

@@ -25,7 +25,7 @@ from lastgood_server.cluster.transfer.manifest import UNDO_CHUNK, Manifest, enco
 from lastgood_server.cluster.transfer.pins import PinnedTransfer
 from lastgood_server.cluster.transfer.source import PinnedCheckpoint, Unavailable
 from lastgood_server.cluster.transfer.wire import TransferSocket
-from lastgood_server.node.pages.heap import U32Array, Heap
+from lastgood_server.node.pages.heap import Heap, U32Array
 from lastgood_server.node.pages.slot_verification import verify_slots
 
 if TYPE_CHECKING:
@@ -223,7 +223,9 @@ class ServingSession:
                 f"invalid request for {len(chunk_numbers)} of {len(rows)} chunks (the limit is {REQUEST_CHUNKS_MAX})"
             )
         if (nbytes := int(rows["raw_bytes"][chunk_numbers].sum())) > frames.BASELINE_FRAME_BYTES:
-            raise InvalidTransferData(f"the requested chunks total {nbytes} bytes (the limit is {frames.BASELINE_FRAME_BYTES})")
+            raise InvalidTransferData(
+                f"the requested chunks total {nbytes} bytes (the limit is {frames.BASELINE_FRAME_BYTES})"
+            )
         try:
             raw = b"".join(checkpoint.chunks.read(chunk_numbers.tolist(), refs=as_refs))
         except Unavailable as error:

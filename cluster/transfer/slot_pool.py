@@ -18,7 +18,7 @@ from lastgood_server.cluster.transfer.digest_index import NO_SLOT, DigestIndex
 from lastgood_server.cluster.transfer.frames import InvalidTransferData
 from lastgood_server.cluster.transfer.loop_calls import OnLoop
 from lastgood_server.node.pages.digest import DIGEST_BYTES, page_digests
-from lastgood_server.node.pages.heap import HASHED, U8Array, U32Array, VERIFIED, Heap, consecutive_ranges
+from lastgood_server.node.pages.heap import HASHED, VERIFIED, Heap, U8Array, U32Array, consecutive_ranges
 from lastgood_server.node.pages.slot_verification import verify_slots
 from lastgood_server.wal.checks import invariant
 from lastgood_server.wal.disk import File

@@ -66,7 +66,7 @@ from lastgood_server.cluster.transfer.slot_pool import SlotPool, allocate_slots,
 from lastgood_server.cluster.transfer.undo_refs import decode_refs
 from lastgood_server.node.checkpoint.store import CheckpointDiskFull
 from lastgood_server.node.pages.digest import DIGEST_BYTES, leaf_digest
-from lastgood_server.node.pages.heap import U32Array, HeapFull, HeapSet
+from lastgood_server.node.pages.heap import HeapFull, HeapSet, U32Array
 from lastgood_server.wal.checks import invariant
 
 log = get_log("cluster.transfer")
@@ -558,7 +558,9 @@ class TransferStore:
         It is called once page tables refer to them.
         """
         pools = [(self._pools[page_size], ordinals) for page_size, ordinals in self._lost_ordinals.items()]
-        return sum(not pool.heap.reverify_slot(slot) for pool, ordinals in pools for slot in pool.slots[ordinals].tolist())
+        return sum(
+            not pool.heap.reverify_slot(slot) for pool, ordinals in pools for slot in pool.slots[ordinals].tolist()
+        )
 
     def leaves(self, leaf_ids: Sequence[int]) -> list[object | tuple[LeafEntries, U32Array]]:
         """Returns each of these leaves, either as a local `Leaf` or as its received entries and their 256 slots.

@@ -17,7 +17,7 @@ from lastgood_server.node.archive.database import Database
 from lastgood_server.node.archive.deltas import I64
 from lastgood_server.node.archive.records import AT_MS, AUTHOR, LVC, UID
 from lastgood_server.node.archive.run import NewestVersion, Run
-from lastgood_server.node.archive.step import ACTIVITY_ROWS_MAX, INTERVALS_PER_DAY, ACTIVITY_INTERVAL_MS, Activity
+from lastgood_server.node.archive.step import ACTIVITY_INTERVAL_MS, ACTIVITY_ROWS_MAX, INTERVALS_PER_DAY, Activity
 
 TABLE: Final = """
 CREATE TABLE IF NOT EXISTS activity(interval INTEGER NOT NULL, author INTEGER NOT NULL, changes INTEGER NOT NULL,

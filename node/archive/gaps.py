@@ -1,7 +1,7 @@
 """The list of ranges that this node's archive lacks and should fetch from its peers (format.md, "archive").
 
 The list records the progress of fetching: it shrinks in the same transaction that stores the fetched runs. Reads do not
-depend on it to notice missing history; see `Runs.missing_ranges`.
+depend on it to notice missing history; see `ChangesDatabase.missing_ranges`.
 """
 
 from __future__ import annotations

@@ -72,7 +72,9 @@ def samples_around_time(
         if (head := store.find_chain_head(uid, f"lvc < ? AND {condition}", newest.lvc, at_ms)) is not None:
             intervals.append(_interval_of(head))
     before = max((interval for interval in intervals if interval.created_ms <= at_ms), default=None)
-    later = (interval for interval in intervals if interval.created_ms > at_ms and (before is None or interval > before))
+    later = (
+        interval for interval in intervals if interval.created_ms > at_ms and (before is None or interval > before)
+    )
     return before, min(later, default=None)
 
 

@@ -1,8 +1,8 @@
 """Copies runs from one node's archive into the gaps of another's. Runs on the archive's thread of each node.
 
-The sender calls `batch_for_gaps`, and the receiver calls `store`. Uids, versions, times and author numbers are replicated,
-and no run depends on another. The archives of two nodes differ only in where their runs end, so the receiver slices
-each run to fit the ranges of versions that none of its own runs covers.
+The sender calls `batch_for_gaps`, and the receiver calls `store`. Uids, versions, times and author numbers are
+replicated, and no run depends on another. The archives of two nodes differ only in where their runs end, so the
+receiver slices each run to fit the ranges of versions that none of its own runs covers.
 
 node/archive/__init__.py defines the terms of the archive, such as run, tier, thinning, sample and anchor.
 """
@@ -143,7 +143,9 @@ def store(runs: ChangesDatabase, kind: GapKind, gaps: Sequence[Gap], batch: RunB
     return stored_count
 
 
-def shrink_gaps(runs: ChangesDatabase, kind: GapKind, gaps: Sequence[Gap], new_kind: GapKind | None = None) -> list[Gap]:
+def shrink_gaps(
+    runs: ChangesDatabase, kind: GapKind, gaps: Sequence[Gap], new_kind: GapKind | None = None
+) -> list[Gap]:
     """Replaces listed gaps with their parts that are still missing, optionally of a new kind, and returns these."""
     remaining = []
     for gap in gaps:

@@ -181,5 +181,8 @@ def finish_unsampled_range(samples: SamplesDatabase, unsampled: Gap, *, is_fille
     """
     samples.merge_into_coarser_tiers(unsampled.uid)
     if is_filled:
-        samples.execute("DELETE FROM gap WHERE uid = ? AND end_ms <= ?", (unsampled.uid, unsampled.until_ms + SAMPLE_INTERVAL_MS_MAX))
+        samples.execute(
+            "DELETE FROM gap WHERE uid = ? AND end_ms <= ?",
+            (unsampled.uid, unsampled.until_ms + SAMPLE_INTERVAL_MS_MAX),
+        )
     samples.commit()

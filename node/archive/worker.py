@@ -75,7 +75,9 @@ class Loss(NamedTuple):
 class Coverage(NamedTuple):
     """Describes which history a node lacks within a range of a space's versions."""
 
-    missing_ranges: list[tuple[int, int]]  # the missing ranges, newest first, as (version before the range, its last version)
+    missing_ranges: list[
+        tuple[int, int]
+    ]  # the missing ranges, newest first, as (version before the range, its last version)
     is_final: bool  # the node does not expect to fetch any of them
     oldest_lvc: int = FOREVER_MS  # where its history of the space begins; the default means that it has none
     is_lost: bool = False  # some history is missing although it has not expired
@@ -257,7 +259,10 @@ class Archive:
     def _limit_retention(self, uid: int, resolutions: list[int], since_ms: int, reason: RetentionReason) -> None:
         for resolution in resolutions:
             self.changes.do(
-                partial(ChangesDatabase.limit_retention, uid=uid, resolution=resolution, since_ms=since_ms, reason=reason), None
+                partial(
+                    ChangesDatabase.limit_retention, uid=uid, resolution=resolution, since_ms=since_ms, reason=reason
+                ),
+                None,
             )
 
     def coverage(self, uid: int, low: int, high: int) -> Coverage:
@@ -441,7 +446,8 @@ class Archive:
             if newest is None:
                 return no_samples, -1
             return [
-                min(newest.created_ms, since_ms or newest.created_ms) for since_ms in lookup.retained_since(samples, uid)
+                min(newest.created_ms, since_ms or newest.created_ms)
+                for since_ms in lookup.retained_since(samples, uid)
             ], newest.lvc
 
         sample_retention = self.run_on_samples(uid, retention_of_samples, (no_samples, -1))

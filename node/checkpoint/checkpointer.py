@@ -44,7 +44,8 @@ INLINE_FREE_SPACES_MAX: Final = 1_000  # freeing more spaces would block the eve
 class Storage:
     """The persistent storage of one state machine, as returned by `recovery.open_storage`.
 
-    `base` identifies the newest durable checkpoint. `recovered_state` holds its state until a machine has taken it over.
+    `base` identifies the newest durable checkpoint. `recovered_state` holds its state until a machine has taken it
+    over.
     """
 
     store: CheckpointBackend
@@ -195,7 +196,9 @@ class Checkpointer:
         self._fault("undo synced")
         replace = replace or run.rewrites_file
         row_index = RowIndex(storage.row_index.next_leaf_id) if replace else storage.row_index
-        plan = CheckpointPlan(row_index, run.frozen, content_digest.packed_digests, self._read_window_columns, replace=replace)
+        plan = CheckpointPlan(
+            row_index, run.frozen, content_digest.packed_digests, self._read_window_columns, replace=replace
+        )
         self._commit(plan, run)
         plan.apply_to_row_index()
         run.row_index = row_index
@@ -218,7 +221,9 @@ class Checkpointer:
         key = U64_PAIR.pack(uid, first_lvc)
         row = store.get(WINDOW, key)
         invariant(row is not None, "a chunk in the row index must have a stored row", uid=uid, start=first_lvc)
-        columns: tuple[bytes, ...] = decode(verify_and_strip_checksum(store.path, WINDOW, key, row or b""), WindowRow, store.path).columns
+        columns: tuple[bytes, ...] = decode(
+            verify_and_strip_checksum(store.path, WINDOW, key, row or b""), WindowRow, store.path
+        ).columns
         return columns
 
     def _finish(self, run: CheckpointRun) -> None:

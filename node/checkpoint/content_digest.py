@@ -54,7 +54,9 @@ class ContentDigest:
                 digests[uid] = _legacy_space_digest(image) if level < PACKED_SPACES else space_digest(image, level, {})
         self._space_digests.update(digests, frozen.removed_uids)
         hasher = _STATE_HASHER.copy()
-        hasher.update(_encode(msgspec.structs.replace(frozen.meta, next_blob_number=0)))  # `next_blob_number` differs between nodes
+        hasher.update(
+            _encode(msgspec.structs.replace(frozen.meta, next_blob_number=0))
+        )  # `next_blob_number` differs between nodes
         self._space_digests.feed(hasher)
         return hasher.digest(DIGEST_BYTES)
 

@@ -52,9 +52,9 @@ from lastgood_server.node.checkpoint.rows import (
     SpaceRow,
     WindowRow,
     adopt_leaf,
+    append_checksum,
     decode,
     have_valid_checksums,
-    append_checksum,
     unpack_leaf,
     unpack_leaf_ids,
     unpack_table,
@@ -63,9 +63,16 @@ from lastgood_server.node.checkpoint.rows import (
 from lastgood_server.node.checkpoint.store import CheckpointBackend, CheckpointStore, no_fault
 from lastgood_server.node.log.levels import THIS_BUILD, Build, require_level
 from lastgood_server.node.pages.digest_table import DigestTable
-from lastgood_server.node.pages.heap import U8Array, U32Array, Heap, HeapSet
+from lastgood_server.node.pages.heap import Heap, HeapSet, U8Array, U32Array
 from lastgood_server.node.pages.page_table import Leaf, Leaves
-from lastgood_server.node.state.image import REPLICATED_TABLES, Base, FrozenState, SnapshotImage, SpaceImage, WindowImage
+from lastgood_server.node.state.image import (
+    REPLICATED_TABLES,
+    Base,
+    FrozenState,
+    SnapshotImage,
+    SpaceImage,
+    WindowImage,
+)
 from lastgood_server.node.state.packed import PACKED_VERSIONS, AnyImage, Packed
 from lastgood_server.node.state.packed_batches import ROWS_PER_BATCH, RecoverySummary, SpaceImages
 from lastgood_server.node.state.packed_checkpoint import decode_checkpoint_rows
@@ -209,7 +216,9 @@ def read_header(store: CheckpointBackend) -> CheckpointHeader | None:
     header_row = store.get(STATE, HEADER_KEY)
     if header_row is None:
         return None
-    header: CheckpointHeader = decode(verify_and_strip_checksum(store.path, STATE, HEADER_KEY, header_row), CheckpointHeader, store.path)
+    header: CheckpointHeader = decode(
+        verify_and_strip_checksum(store.path, STATE, HEADER_KEY, header_row), CheckpointHeader, store.path
+    )
     if (header.checkpoint_version, header.heap_version) != (CHECKPOINT_VERSION, HEAP_VERSION):
         expected = f"checkpoint version {CHECKPOINT_VERSION}, heap version {HEAP_VERSION}"
         raise Corrupt(store.path, 0, expected, f"versions {header.checkpoint_version} and {header.heap_version}")

@@ -30,16 +30,23 @@ from lastgood_server.node.checkpoint.rows import (
     SnapshotRow,
     SpaceRow,
     WindowRow,
+    append_checksum,
     diff_leaf_ids,
     encode,
     pack_leaf,
     pack_table,
-    append_checksum,
     unpack_leaf_ids,
 )
 from lastgood_server.node.checkpoint.store import Row
 from lastgood_server.node.pages.page_table import Leaf, Leaves
-from lastgood_server.node.state.image import REPLICATED_TABLES, Base, FrozenState, SnapshotImage, SpaceImage, WindowImage
+from lastgood_server.node.state.image import (
+    REPLICATED_TABLES,
+    Base,
+    FrozenState,
+    SnapshotImage,
+    SpaceImage,
+    WindowImage,
+)
 from lastgood_server.node.state.packed import Packed
 from lastgood_server.node.state.packed_batches import stored_images
 from lastgood_server.node.state.packed_checkpoint import encode_checkpoint_row

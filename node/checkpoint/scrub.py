@@ -17,7 +17,7 @@ import numpy as np
 from lastgood_server.node.checkpoint.checkpointer import Checkpointer
 from lastgood_server.node.checkpoint.rows import LEAF, TABLES, U64, StoredLeaf, unpack_leaf, verify_and_strip_checksum
 from lastgood_server.node.pages.digest import DIGEST_BYTES, LEAF_PAGES, leaf_digest, zero_page_digest
-from lastgood_server.node.pages.heap import HASHED, U32Array, Heap, HeapSet
+from lastgood_server.node.pages.heap import HASHED, Heap, HeapSet, U32Array
 from lastgood_server.node.pages.page_table import SLOTS_OFFSET
 from lastgood_server.node.pages.slot_verification import verify_slots
 from lastgood_server.node.undo.record import stored_pieces

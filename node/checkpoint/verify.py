@@ -47,7 +47,12 @@ from lastgood_server.node.pages.digest import DIGEST_BYTES, page_digest, root_di
 from lastgood_server.node.pages.heap import U8Array, U32Array
 from lastgood_server.node.pages.slot_verification import match_digests
 from lastgood_server.node.state.image import BLOB, REPLICATED_TABLES, SnapshotMeta
-from lastgood_server.node.state.packed_checkpoint import StoredPackedSpace, check_packed, decode_checkpoint_row, is_packed
+from lastgood_server.node.state.packed_checkpoint import (
+    StoredPackedSpace,
+    check_packed,
+    decode_checkpoint_row,
+    is_packed,
+)
 from lastgood_server.node.undo.record import BlobPieces
 from lastgood_server.node.undo.window import Blob, UndoBook
 from lastgood_server.wal.checks import Corrupt

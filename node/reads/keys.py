@@ -79,7 +79,9 @@ class KeyReader(Reader):
                     return update
         return None
 
-    def find_changes_in_slices(self, prefix: str, limit: int, *, exact: bool) -> Iterator[list[tuple[KvChange, KvRow]] | None]:
+    def find_changes_in_slices(
+        self, prefix: str, limit: int, *, exact: bool
+    ) -> Iterator[list[tuple[KvChange, KvRow]] | None]:
         """Finds the newest changes under a prefix, each with its resulting row. With `exact`, `prefix` is one key."""
         return find_key_changes(self.registry.kv, prefix, limit, exact=exact)
 

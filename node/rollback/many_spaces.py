@@ -141,7 +141,9 @@ class BulkRollbacks:
             yield None
 
         if deferred_replacements and bulk_snapshot.seq not in registry.bulk.replacement_counts:
-            registry.set_timer(bulk_snapshot.now_ms + ROLLBACK_PREPARATION_MS_MAX, PREPARED_ROLLBACK_TTL, bulk_snapshot.seq)
+            registry.set_timer(
+                bulk_snapshot.now_ms + ROLLBACK_PREPARATION_MS_MAX, PREPARED_ROLLBACK_TTL, bulk_snapshot.seq
+            )
         registry.bulk.add_replacements(bulk_snapshot, deferred_replacements)
         undo_book = DiscardingUndoBook()
         for space, state, tx, writes in checked_spaces:
@@ -279,7 +281,7 @@ class BulkRollbacks:
             if not plan.bulk_snapshots:
                 changed_uids.difference_update(plan.restored_uids)
             make_snapshot = partial(
-                BulkUndoSnapshot, changed_uids=tuple(sorted(changed_uids)), restored_uids=tuple(plan.restored_uids)
+                BulkUndoSnapshot, changed=tuple(sorted(changed_uids)), restored_uids=tuple(plan.restored_uids)
             )
         for target in targets:
             if (scope := self._scope_fields(target, prefix)) is not None:

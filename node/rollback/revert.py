@@ -25,7 +25,15 @@ from lastgood_server.node.log.levels import (
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.log.results import Refusal, RollbackDone
 from lastgood_server.node.pages.damage import LocalCorruption, RepairableCorruption
-from lastgood_server.node.pages.page_table import Bools, Leaf, Table, pages_since, shrink_leaf, stamp_versions, used_pages
+from lastgood_server.node.pages.page_table import (
+    Bools,
+    Leaf,
+    Table,
+    pages_since,
+    shrink_leaf,
+    stamp_versions,
+    used_pages,
+)
 from lastgood_server.node.rollback.count import WHOLE_STATE, changes_since, record_rollback
 from lastgood_server.node.rollback.undo_records import PastState, slots_to_undo, undo_to_version
 from lastgood_server.node.snapshots.take import ApplyContext, resolve_kind, take_snapshot
@@ -147,7 +155,8 @@ class Reverter:
     ) -> RollbackDone:
         """Installs content that the leader computed from the current state (node/rollback/new_content.py).
 
-        `epoch` is the new epoch. `part` identifies the path that is rolled back, or is WHOLE (see `rollback_part_id`).
+        `epoch` is the new epoch. `part` identifies the path that is rolled back, or is WHOLE_STATE (see
+        `rollback_part_id`).
         """
         if part != WHOLE_STATE:
             record_rollback(space, replacement.lvc, part)

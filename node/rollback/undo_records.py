@@ -31,8 +31,8 @@ from lastgood_server.node.rollback.small_records import (
 )
 from lastgood_server.node.state.space import SpaceState
 from lastgood_server.node.undo.record import (
-    HEADER_CONTEXT_INDEX,
     HAS_TRUNCATED_TAIL,
+    HEADER_CONTEXT_INDEX,
     RECORD_HEADER,
     RECORD_VERSION,
     ROLLBACK,

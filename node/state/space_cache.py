@@ -24,7 +24,7 @@ from typing import Final, NamedTuple, TypeAlias
 import numpy as np
 
 from lastgood_server.node.log.results import PolicyRecord, SnapshotInfo
-from lastgood_server.node.pages.heap import U32Array, Heap
+from lastgood_server.node.pages.heap import Heap, U32Array
 from lastgood_server.node.pages.page_table import Leaves, slot_of
 from lastgood_server.node.state.image import SpaceMeta
 from lastgood_server.node.state.packed import (
@@ -107,7 +107,9 @@ class Spaces:
         self.replace(space.uid, None)
         self._removed_count += 1
         if self._removed_count > REMOVED_UIDS_SLACK + len(self.sorted_uids) // 2:
-            self.sorted_uids = array("Q", [uid for uid in self.sorted_uids if uid in self.objects or uid in self.images])
+            self.sorted_uids = array(
+                "Q", [uid for uid in self.sorted_uids if uid in self.objects or uid in self.images]
+            )
             self._removed_count = 0
 
     def __len__(self) -> int:

@@ -32,7 +32,10 @@ class Ancestor(NamedTuple):
 
 
 class Lineage(NamedTuple):
-    """The unique key and the ancestors of a cluster. Before the first recovery, `key` is empty and `initial_cluster_key` applies."""
+    """The unique key and the ancestors of a cluster.
+
+    Before the first recovery, `key` is empty and `initial_cluster_key` applies.
+    """
 
     key: str = ""
     ancestors: tuple[Ancestor, ...] = ()  # the last ANCESTORS_MAX ancestors, oldest first

@@ -1,7 +1,7 @@
 """Defines replicated tables, which map names to rows. A checkpoint writes only the rows that have changed.
 
-`REPLICATED` in node/state/image.py declares each table once. Checkpoints, recovery, snapshot transfers, the scrub and
-`lastgood verify` all use that list. `Rows` is the in-memory form of a table, which apply modifies.
+`REPLICATED_TABLES` in node/state/image.py declares each table once. Checkpoints, recovery, snapshot transfers, the
+scrub and `lastgood verify` all use that list. `Rows` is the in-memory form of a table, which apply modifies.
 """
 
 from __future__ import annotations

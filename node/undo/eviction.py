@@ -27,8 +27,8 @@ class EvictionQueue:
     nodes.
 
     A rank may increase at any time without notice. If it may have decreased, or if the uid is new, the caller must add
-    the uid to `outdated_uids`, which is cheap. `first` looks up the outdated ranks, unless `update` has already done so.
-    This keeps each call short even with a million uids.
+    the uid to `outdated_uids`, which is cheap. `first` looks up the outdated ranks, unless `update` has already done
+    so. This keeps each call short even with a million uids.
 
     A sort key combines a rank and a uid in one integer. The uids are divided into groups, and only the lowest key of
     each group is in the heap, so most writes do not modify the heap.
@@ -58,7 +58,7 @@ class EvictionQueue:
             uid = self.outdated_uids.pop()
             self._enqueue(uid, rank_of(uid))
         if not self.outdated_uids:
-            self.outdated_uids.clear()  # This shrinks the hash table, which `pop` would otherwise scan at its peak size.
+            self.outdated_uids.clear()  # This shrinks the hash table, which `pop` would otherwise scan at peak size.
 
     def first(self, rank_of: RankLookup) -> int | None:
         """Returns the uid whose records are evicted next, None if there are no records."""

@@ -27,7 +27,9 @@ TX: Final = 1
 ROLLBACK: Final = 2
 # Flags of records.
 SETS_SIZE: Final = 1  # the transaction set the size after writing its ranges, which used an additional log_seq
-HAS_TRUNCATED_TAIL: Final = 2  # the last range holds the bytes that the new size truncated, and has no log_seq of its own
+HAS_TRUNCATED_TAIL: Final = (
+    2  # the last range holds the bytes that the new size truncated, and has no log_seq of its own
+)
 HAS_AUTHOR: Final = 4  # the transaction ID is followed by the number of the author (node/tables/authors.py)
 AUTHOR: Final = Layout(">I")
 
@@ -38,7 +40,9 @@ RANGE: Final = Layout(">QIIII")  # offset, length, length of the before-image, i
 PAGE_AND_RANGE: Final = Layout(">QQIBQIIII")  # one PAGE followed by one RANGE, which is the most common case
 # from_lvc, to_lvc, target snapshot (0 = none), snapshot of the state before the rollback, pages_reverted
 ROLLBACK_BODY: Final = Layout(">QQQQQ")
-RETAINED_PAGES_HEADER: Final = Layout(">QQQI?")  # uid, lvc, offset, length of the image that follows, whether the image is complete
+RETAINED_PAGES_HEADER: Final = Layout(
+    ">QQQI?"
+)  # uid, lvc, offset, length of the image that follows, whether the image is complete
 SMALL_STATE_BYTES_MAX: Final = 4096  # a state is small if it fits into one page of the minimum size
 # This fits a saved state of 256 KiB with its padding. For a larger space, the archive stores only periodic samples.
 MEDIUM_BYTES: Final = 384 << 10

@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from lastgood_server.node.log.commands import KvStep
-from lastgood_server.node.log.results import KvDone, KvStepResult, KvRow, Refusal, Result
+from lastgood_server.node.log.results import KvDone, KvRow, KvStepResult, Refusal, Result
 from lastgood_server.node.tables.keys import (
     BYTES_MAX,
     CHANGES_PER_SLICE,
@@ -79,7 +79,9 @@ def run_steps(key_table: KvBook, steps: list[KvStep], log_index: int, at_ms: int
     yield refusal or KvDone(key_table.meta.newest, result_rows)
 
 
-def _check_outcome(key_table: KvBook, result_rows: list[KvStepResult], failures: list[dict[str, object]]) -> Refusal | None:
+def _check_outcome(
+    key_table: KvBook, result_rows: list[KvStepResult], failures: list[dict[str, object]]
+) -> Refusal | None:
     """Returns a refusal if a step has failed or a limit is exceeded. The caller then reverts all steps."""
     if failures:
         return Refusal("conflict", str(failures[0]["why"]), {"failed": failures})

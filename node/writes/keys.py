@@ -80,7 +80,11 @@ class KeyChanges:
             registry.epoch_counter += 1
             # This bulk operation ends no snapshot and rolls nothing back. It only assigns the epoch.
             fence = BulkEnd(
-                to=(), is_rollback=False, prefix=prefix, fence=registry.epoch_counter, **self.catalogue.next_bulk_fields()
+                to=(),
+                is_rollback=False,
+                prefix=prefix,
+                fence=registry.epoch_counter,
+                **self.catalogue.next_bulk_fields(),
             )
             registry.add_bulk_operation(fence)
 

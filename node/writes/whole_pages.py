@@ -12,7 +12,7 @@ from typing import Final
 
 import numpy as np
 
-from lastgood_server.node.pages.heap import U32Array, Heap
+from lastgood_server.node.pages.heap import Heap, U32Array
 from lastgood_server.node.pages.page_table import Leaf
 from lastgood_server.node.state.space import SpaceState
 from lastgood_server.node.undo.record import PAGE

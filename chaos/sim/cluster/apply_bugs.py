@@ -23,7 +23,7 @@ from lastgood_server.chaos.sim.cluster.scenario import COMPACTS_LOG, KEEPS_LOG, 
 from lastgood_server.chaos.sim.cluster.watch import Watch
 from lastgood_server.chaos.sim.cluster.world import World
 from lastgood_server.cluster.answer import Answer
-from lastgood_server.cluster.storage.halt_file import HALT_FILE, FAILED_ENTRY_PATTERN
+from lastgood_server.cluster.storage.halt_file import FAILED_ENTRY_PATTERN, HALT_FILE
 from lastgood_server.node.apply.applier import Applier
 from lastgood_server.node.rollback.revert import Reverter
 from lastgood_server.wal.disk import install_file

@@ -124,8 +124,8 @@ def space_sum(space: SpaceState, hasher: Look) -> int | None:
 def space_mark(space: SpaceState) -> Facts:
     """Returns metadata that is cheap to collect and changes whenever the space's data changes."""
     return (
-        space.lvc, space.epoch, space.snapshot_seq, len(space.snapshots), space.pinned_snapshot_count, space.interval_due_ms,
-        space.update, space.seen, space.gone,
+        space.lvc, space.epoch, space.snapshot_seq, len(space.snapshots), space.pinned_snapshot_count,
+        space.interval_due_ms, space.update, space.seen, space.gone,
         space.window.first_lvc, sum([len(snapshot.pins) for snapshot in space.snapshots.values()]),
     )  # fmt: skip
 

@@ -47,7 +47,7 @@ def self_durable(patches: Patches) -> None:
             on_success(self, peer, connection_id, message)
 
     patches.set(ReplicationFlow, "_on_success", assume_durable)
-    patches.set(CoreState, "visible_commit", lambda self: self.engine.commit)
+    patches.set(CoreState, "visible_commit_index", lambda self: self.engine.commit)
     rewind_detector(patches)
 
 

@@ -63,7 +63,7 @@ def next_author(patches: Patches) -> None:
         headers[:, AUTHOR] = np.roll(headers[:, AUTHOR], -1)
         return records._replace(metadata=headers)
 
-    patches.set(RecordCollector, "of", collect_with_shifted_authors)
+    patches.set(RecordCollector, "records_between", collect_with_shifted_authors)
 
 
 @planted("archive", NO_FAULTS, nodes=1, sizes={**FULL_ARCHIVE, "span_ms": SPANS_MS[1]})
@@ -72,11 +72,15 @@ def dead_rooms_stay(patches: Patches) -> None:
     select_quiet_spaces = ChangesDatabase._select_quiet_spaces
     thin = ChangesDatabase.thin
 
-    def thin_only_existing(self: ChangesDatabase, batch: ThinningBatch, fates: Mapping[int, SpaceLifecycle], now_ms: int) -> int:
+    def thin_only_existing(
+        self: ChangesDatabase, batch: ThinningBatch, fates: Mapping[int, SpaceLifecycle], now_ms: int
+    ) -> int:
         with Patches() as temporary_patches:
             deleted_uids = [uid for uid, lifecycle in fates.items() if lifecycle is SpaceLifecycle.DELETED]
             temporary_patches.set(
-                ChangesDatabase, "_select_quiet_spaces", lambda _, uids, rule: select_quiet_spaces(self, deleted_uids, rule)
+                ChangesDatabase,
+                "_select_quiet_spaces",
+                lambda _, uids, rule: select_quiet_spaces(self, deleted_uids, rule),
             )
             return thin(self, batch, dict.fromkeys(fates, SpaceLifecycle.EXISTING), now_ms)
 
@@ -100,10 +104,10 @@ def period_unsynced(patches: Patches) -> None:
 def hold_forgotten(patches: Patches) -> None:
     """After a start, the undo log does not keep the segments that the archive has yet to read."""
     follow = UndoLog.open_cursor
-    patches.set(UndoLog, "follow", lambda self, position: follow(self, position or self.tail))
+    patches.set(UndoLog, "open_cursor", lambda self, position: follow(self, position or self.tail))
 
 
 @planted("archive", LAGGARDS, sizes={**SHORT_HISTORY, **SHORT})
 def gaps_stay_empty(patches: Patches) -> None:
     """Members send no history to fill the gaps in another member's archive."""
-    patches.set(run_copy, "parcel_for", lambda *args, **kwargs: run_copy.RunBatch([], []))
+    patches.set(run_copy, "batch_for_gaps", lambda *args, **kwargs: run_copy.RunBatch([], []))

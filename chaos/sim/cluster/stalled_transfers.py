@@ -45,7 +45,7 @@ def run_stalled_transfer(seed: int, fault: str, *, loud: bool = False) -> list[t
     scenario = replace(Scenario(), **SHORT)
     with World(scenario, seed, checker, loud=loud) as world, Patches() as patches:
         checker.world = world
-        patches.set(pins, "STALL_S", STALL_TIMEOUT_S)
+        patches.set(pins, "STALL_TIMEOUT_S", STALL_TIMEOUT_S)
         patches.set(journal_retention, "FOLLOWER_STALL_S", STALL_TIMEOUT_S)
         checker.transfers.observe(patches)
         try:

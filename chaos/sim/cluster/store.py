@@ -14,7 +14,7 @@ from zlib import crc32
 
 import msgspec
 
-from lastgood_server.node.checkpoint.store import CheckpointDiskFull, ChangeSource
+from lastgood_server.node.checkpoint.store import ChangeSource, CheckpointDiskFull
 from lastgood_server.wal.checks import Corrupt, FailStop
 from lastgood_server.wal.disk import Disk, File, is_disk_full
 

@@ -69,9 +69,13 @@ class SnapshotListings:
         def read(done: Callable[[SnapshotPage], None]) -> None:
             rows, cursor = self._scan(args, page.next, limit)
             unhashed = [row.info for row in rows if row.root is None]
-            build_snapshot_bodies(self._machine, unhashed, lambda hashed: done(SnapshotPage(_merge(rows, hashed), cursor)))
+            build_snapshot_bodies(
+                self._machine, unhashed, lambda hashed: done(SnapshotPage(_merge(rows, hashed), cursor))
+            )
 
-        chunk: SnapshotPage = await await_result_or_raise(lambda done: self._barrier.run(consistency, partial(read, done), done))
+        chunk: SnapshotPage = await await_result_or_raise(
+            lambda done: self._barrier.run(consistency, partial(read, done), done)
+        )
         return chunk
 
     def _scan(self, args: ListAllSnapshots, cursor: str | None, limit: int) -> tuple[list[ListedSnapshot], str | None]:

@@ -28,7 +28,7 @@ Waiter = asyncio.Future[Answer]
 
 
 class WatchTarget(NamedTuple):
-    """What a long poll watches: the name `name_or_prefix` if `exact` is set, and otherwise all names with the prefix `name_or_prefix`."""
+    """What a long poll watches: one name if `exact` is set, and otherwise all names with a prefix."""
 
     name_or_prefix: str
     exact: bool

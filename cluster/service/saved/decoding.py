@@ -115,7 +115,7 @@ class Decoders:
             process.close()
 
     async def do(self, task: Task, nbytes: int) -> bytes:
-        """Executes a task whose states total `nbytes`. Raises StateRefusal."""
+        """Executes a task whose states total `nbytes`. Raises SandboxTaskError."""
         if nbytes > SHORT_TASK_BYTES_MAX:
             return await self._long_task_process.do(task)
         future: asyncio.Future[SandboxResponse] = asyncio.get_running_loop().create_future()

@@ -281,7 +281,8 @@ class EntryTimestamper:
         """Adopts later timestamps from the previous leader's entries. Called periodically on the leader."""
         if log_ms > self.timestamp_ms():
             self.sync_to_log(log_ms)
-        # This is usually the node's own timestamp, which `sync_to_log` must not mistake for a new one after a leader change.
+        # This is usually the node's own timestamp, which `sync_to_log` must not mistake for a new one after a leader
+        # change.
         self._log_ms = log_ms
 
     def timestamp_ms(self) -> int:

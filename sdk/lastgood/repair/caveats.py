@@ -7,7 +7,7 @@ from typing import Final
 
 from lastgood.repair.deleted import DELETED_RETENTION
 from lastgood.repair.saved import SavedState
-from lastgood.states.migration_count import CROSSING_ADVICE, migration_counts_differ, migration_count_of
+from lastgood.states.migration_count import CROSSING_ADVICE, migration_count_of, migration_counts_differ
 
 NAMES_MAX: Final = 3
 

@@ -1,7 +1,7 @@
 """Matches the items of a list, or rows without a primary key, with their counterparts in an older version of a state.
 
-Conditions, partial rollbacks, diffs, field logs and repairs all use `match_list_items`, so they agree. It identifies items by the
-following evidence, in order of preference:
+Conditions, partial rollbacks, diffs, field logs and repairs all use `match_list_items`, so they agree. It identifies
+items by the following evidence, in order of preference:
 
 1. A field in `ID_FIELDS`.
 2. The field `name`, and fields that look like IDs, such as `playerId`.

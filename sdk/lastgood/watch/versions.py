@@ -31,7 +31,7 @@ class _Watcher(Client, Protocol):
 async def poll_for_changes(
     store: _Watcher, space: str | None, prefix: str | None, index: int | None, wait: float | None
 ) -> SpacesWatched:
-    """Polls until a space changes after `index`, or until `wait` seconds have passed. See `Store.poll_for_changes`."""
+    """Polls until a space changes after `index`, or until `wait` seconds have passed. See `Store.watched`."""
     remaining_s = DEFAULT_WAIT_S if wait is None else wait
     while True:
         poll_s = min(remaining_s, store.timing.timeout_s / POLLS_PER_TIMEOUT)
