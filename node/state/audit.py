@@ -39,7 +39,7 @@ _SPACE_HASHER: Final = blake3(derive_key_context="lastgood v1 audit space")
 _TABLE_HASHER: Final = blake3(derive_key_context="lastgood v1 audit table")
 _encode: Final = msgspec.msgpack.Encoder(order="sorted").encode
 SPACES_PER_SLICE: Final = 64  # spaces that `Freezer.build_audit_view` collects before it yields to the event loop
-QUEUED_AUDITS_MAX: Final = 2  # queued audits; this node skips any further ones
+QUEUED_AUDITS_MAX: Final = 2  # this node skips audits while its queue is this long
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,7 +105,7 @@ class Auditor:
             digest = None
             self._has_all_digests = False
         index = view.index
-        del view
+        del view  # Its pages may be freed before the digest is delivered.
         self._run_on_apply_thread(lambda: self._deliver_digest(index, digest))
 
     def _deliver_digest(self, index: int, digest: bytes | None) -> None:

@@ -90,8 +90,7 @@ class Preparation:
     def capture_some(self) -> bool:
         """Captures one tick's worth of images. Returns False once the freeze should capture the rest.
 
-        That is the case when few remain, or when writes have long been invalidating images faster than they are
-        captured.
+        That is the case when few remain, or when the budget of ticks is spent because writes keep making images stale.
         """
         if self._ticks_left is None:
             self._ticks_left = TICK_BUDGET_MIN + 2 * self._estimate_ticks()

@@ -31,6 +31,7 @@ from lastgood_server.wal.checks import Corrupt
 
 ROWS_PER_BATCH: Final = 16_384  # rows processed by one NumPy step
 
+# The NumPy equivalent of ROW, whose format is a byte order character followed by one character per field.
 _ROW_DTYPE: Final = np.dtype(
     {
         "names": list(Row.__struct_fields__),
@@ -59,8 +60,9 @@ class PackedRowBatch:
         # The fixed fields of each row, as a structured array with the field names of `Row`.
         self.fixed_fields = self.gather(self.starts, ROW.size).view(_ROW_DTYPE).ravel()
         live_slot_count = self.column("live_slot_count")
+        # The "other" slots are those of snapshots and undo records.
         self.other_slot_count = self.column("snapshot_slot_count") + self.column("retained_slot_count")
-        self.slot_counts = live_slot_count + self.other_slot_count  # total number of slots
+        self.slot_counts = live_slot_count + self.other_slot_count
         live_slots_offset = (
             self.starts + ROW.size + LEAF.size * self.column("leaves") + VERSION_AND_MARK_BYTES * live_slot_count
         )
@@ -146,7 +148,7 @@ class RecoverySummary:
         self.page_retaining_uids: list[int] = []  # uids of the spaces whose undo records retain pages
         self.snapshot_count = 0
         self.page_bytes = 0
-        self._window_weights: list[npt.NDArray[np.void]] = []
+        self._window_sizes: list[npt.NDArray[np.void]] = []
         self._blob_numbers: list[npt.NDArray[np.uint64]] = []
         self._record_lengths: list[npt.NDArray[np.uint32]] = []
 
@@ -159,14 +161,14 @@ class RecoverySummary:
         self.page_retaining_uids += fixed_fields["uid"][fixed_fields["retains"] != 0].tolist()
         self.snapshot_count += int(rows.column("snapshots").sum())
         self.page_bytes += int((rows.slot_counts << rows.column("page_shift")).sum())
-        self._window_weights.append(fixed_fields[list(WINDOW_SIZE_DTYPE.names or ())].astype(WINDOW_SIZE_DTYPE))
+        self._window_sizes.append(fixed_fields[list(WINDOW_SIZE_DTYPE.names or ())].astype(WINDOW_SIZE_DTYPE))
         self._blob_numbers.append(rows.record_column("blob"))
         self._record_lengths.append(rows.record_column("length"))
 
     @property
-    def window_weights(self) -> npt.NDArray[np.void]:
+    def window_sizes(self) -> npt.NDArray[np.void]:
         """The size of each space's undo window, as an array of `WINDOW_SIZE_DTYPE`."""
-        return np.concatenate([np.empty(0, WINDOW_SIZE_DTYPE), *self._window_weights])
+        return np.concatenate([np.empty(0, WINDOW_SIZE_DTYPE), *self._window_sizes])
 
     @property
     def blob_numbers(self) -> npt.NDArray[np.uint64]:

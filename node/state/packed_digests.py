@@ -30,6 +30,7 @@ def packed_digest(packed: Packed) -> bytes:
         row = Row(*ROW.unpack_from(raw))
         live_slots_start = slots_offset(row)
         live_slots_stop = live_slots_start + SLOT_BYTES * row.live_slot_count
+        # The cold section holds the name, policy and snapshots. It follows the undo entries, which are not hashed.
         cold_start = live_slots_stop + ENTRY.size * row.records
         cold_stop = cold_start + row.cold_bytes
         metadata = raw[HEADER.size : live_slots_start] + raw[cold_start:cold_stop]

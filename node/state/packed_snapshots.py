@@ -34,7 +34,8 @@ _encode: Final = msgspec.msgpack.Encoder().encode
 class PackedSnapshots:
     """Edits the list of snapshots in a row, while their page tables stay packed.
 
-    `tail` holds the row's bytes from the cold section on. No undo record of the row may retain pages.
+    `tail` is the end of the row: the *cold* section (name, policy and other fields that writes do not change), the
+    slots of the snapshots, and a trailer with their roots. No undo record of the row may retain pages.
     """
 
     def __init__(self, row: Row, tail: bytes) -> None:
@@ -47,7 +48,7 @@ class PackedSnapshots:
         roots = decode_trailer(tail[row.cold_bytes + SLOT_BYTES * row.snapshot_slot_count :]).roots
         # Snapshot ID -> (metadata, page table, slots, root).
         self._existing_snapshots: dict[int, tuple[SnapshotMeta, PackedTable, bytes, bytes | None]] = {}
-        self.leaf_count = 0  # an upper bound on what the snapshots count against LEAVES_MAX
+        self.leaf_count = 0  # the leaves of all snapshots, where an empty snapshot counts as one
         slots_stop = row.cold_bytes
         for meta, table, root in zip_longest(cold_fields.snapshots, cold_fields.tables, roots):
             slots_start = slots_stop
@@ -56,7 +57,7 @@ class PackedSnapshots:
             self._existing_snapshots[meta.facts.id] = meta, table, tail[slots_start:slots_stop], root
             self.leaf_count += len(table) or 1
 
-    def fill(self, space: SpaceState) -> None:
+    def load_into(self, space: SpaceState) -> None:
         """Sets the attributes that a partly unpacked space needs to manage snapshots. The snapshots have no leaves."""
         cold_fields = self._cold_fields
         space.name = self._tail[COLD_HEADER.size : self._name_stop].decode()
@@ -84,7 +85,12 @@ class PackedSnapshots:
         live_slots = live.raw[slots_offset(row) : slots_offset(row) + SLOT_BYTES * row.live_slot_count]
         snapshots = [
             self._existing_snapshots.get(snapshot_id)
-            or (SnapshotMeta(snapshot.facts, snapshot.after, snapshot.due_ms, None), live_table, live_slots, None)
+            or (
+                SnapshotMeta(snapshot.facts, dirty_counters=snapshot.after, due_ms=snapshot.due_ms, root=None),
+                live_table,
+                live_slots,
+                None,
+            )
             for snapshot_id, snapshot in space.snapshots.items()
         ]
         metas, tables, slots, roots = zip(*snapshots, strict=True) if snapshots else ((),) * 4
@@ -100,7 +106,7 @@ class PackedSnapshots:
         )
         encoded_cold_fields = _encode(new_cold_fields)
         snapshot_slots = b"".join(slots)
-        trailer = _encode(Trailer(roots if any(roots) else (), ()))
+        trailer = _encode(Trailer(roots if any(roots) else (), retained=()))
 
         row.version = BASIC_FORMAT  # the new tail lacks the last change; the caller adds it
         row.cold_bytes = self._policy_stop + len(encoded_cold_fields)

@@ -1,8 +1,8 @@
 """Unpacks only the parts of a packed space that a small write needs, and packs them again.
 
 A partly unpacked `SpaceState` has its counters, policy, live page table and undo window. Its other attributes are
-unset. Their encoded form, the *tail* of the row from the cold section on (node/state/packed.py), stays in
-`SpaceState.packed_parts` and is copied into the next row without being decoded.
+unset. Their encoded form, the *tail* of the row, stays in `SpaceState.packed_parts` and is copied into the next row
+without being decoded. The tail begins with the *cold* section, which holds the name, policy and snapshots (packed.py).
 """
 
 from __future__ import annotations
@@ -32,6 +32,7 @@ from lastgood_server.node.state.packed_snapshots import PackedSnapshots
 from lastgood_server.node.state.space import PackedParts, SpaceState
 from lastgood_server.node.undo.window import ENTRY, UndoWindow
 
+# The header, page versions and page marks of a leaf, by its number of entries.
 _LEAF_LAYOUTS: Final = {
     entry_count: Layout(f"{LEAF.format}{entry_count}Q{entry_count}I") for entry_count in COMPACT_ENTRY_COUNTS
 }
@@ -74,7 +75,7 @@ def unpack_partly(packed: Packed) -> SpaceState:
     leaf_offset = ROW.size
     slot_offset = leaf_offset + LEAF.size * row.leaves + VERSION_AND_MARK_BYTES * row.live_slot_count
     records_offset = slot_offset + SLOT_BYTES * row.live_slot_count
-    ref_of = heap.ref_of
+    reference_counts = heap.ref_of
     for _ in range(row.leaves):
         entry_count = raw[leaf_offset + _ENTRY_COUNT_OFFSET]
         leaf = SparseLeaf(heap, table.generation)
@@ -84,12 +85,13 @@ def unpack_partly(packed: Packed) -> SpaceState:
         slots = leaf.slot_of = [*PACKED_SLOT_LAYOUTS[entry_count].unpack_from(raw, slot_offset)]
         for slot in slots:
             if slot:
-                ref_of[slot] += 1
+                reference_counts[slot] += 1
         table.leaves[leaf_number] = leaf
         untracked_parts += leaf, slots, leaf.version_of, leaf.mark_of
         leaf_offset += LEAF.size + VERSION_AND_MARK_BYTES * entry_count
         slot_offset += SLOT_BYTES * entry_count
     tail_offset = records_offset + _ENTRY_BYTES * row.records
+    # `row.counted` is the number of bytes that count against the undo limits.
     space.window = UndoWindow(row.uid, row.first_lvc, raw[records_offset:tail_offset], row.counted)
     tail = raw[tail_offset:]
     space.policy = policy_at(tail, 0)
@@ -118,9 +120,11 @@ def change_snapshots(
         return False
     current_packed = repack(space, packed_parts)
     generation = table.generation
-    snapshots.fill(space)
+    snapshots.load_into(space)
     change(space)
-    table.generation = generation  # the row gets references of its own to the slots, so the leaves stay writable
+    # Taking a snapshot freezes the leaves by advancing the generation. They can stay writable, because the row gets
+    # its own references to the slots.
+    table.generation = generation
     _build_row(space, *snapshots.encode(space, current_packed))
     del space.snapshots, space.labels, space.snapshot_ids_by_ring
     return True
@@ -139,7 +143,7 @@ def _build_row(space: SpaceState, row: Row, tail: bytes) -> Packed:
     window = space.window
     row.lvc = space.lvc
     row.first_lvc = window.first_lvc
-    ref_of = heap.ref_of
+    reference_counts = heap.ref_of
     leaves: dict[int, SparseLeaf] = space.table.leaves  # type: ignore[assignment]
     encoded_leaves = []
     encoded_slots = []
@@ -152,7 +156,7 @@ def _build_row(space: SpaceState, row: Row, tail: bytes) -> Packed:
         encoded_slots.append(PACKED_SLOT_LAYOUTS[entry_count].pack(*slot_of))
         for slot in slot_of:
             if slot:
-                ref_of[slot] += 1
+                reference_counts[slot] += 1
     entries = memoryview(window.entries)[window.head * _ENTRY_BYTES :]
     version, last_change = (
         (LAST_CHANGE_FORMAT, LAST_CHANGE.pack(*space.last_change_stamp, window.last_evicted_index))

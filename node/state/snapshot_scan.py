@@ -25,7 +25,7 @@ def scan_space(space: SpaceState, matches: SnapshotFilter) -> SnapshotScan:
 def scan_stored(spaces: Spaces, uid: int, matches: SnapshotFilter) -> SnapshotScan:
     """Scans an existing space as it is stored, without its pending bulk operations."""
     packed = spaces.last_packed(uid)
-    if packed is None:
+    if packed is None:  # The space is fully unpacked.
         yield from scan_space(spaces.objects[uid], matches)
     elif packed.row.snapshots and any(matches(meta.facts) for meta in packed.summarize().snapshots.values()):
         for image in reversed(unpack(packed, with_records=False).snapshots):

@@ -7,7 +7,10 @@ A space is in one of three forms:
 - Fully unpacked: its object has all attributes. `SpacesByName` and `SpacesByUid` always return this form.
 
 The decisions of apply never depend on the form. An object is evicted only if nothing else refers to it, so a space
-never has two objects. Readers avoid unpacking by using `Registry.look_up` and the query methods of `Spaces`.
+never has two objects. Readers avoid unpacking by using `Registry.metadata_of` and the query methods of `Spaces`.
+
+A partly unpacked object keeps its source in `packed_parts`: (packed image, fixed fields, undecoded bytes). In a fully
+unpacked object, `packed_parts` is None. The fixed fields (`Row`) hold only numbers; `row.snapshots` is a count.
 """
 
 from __future__ import annotations
@@ -24,6 +27,7 @@ from typing import Final, NamedTuple, TypeAlias
 import numpy as np
 
 from lastgood_server.node.log.results import PolicyRecord, SnapshotInfo
+from lastgood_server.node.pages.digest import LEAF_PAGES
 from lastgood_server.node.pages.heap import Heap, U32Array
 from lastgood_server.node.pages.page_table import Leaves, slot_of
 from lastgood_server.node.state.image import SpaceMeta
@@ -48,13 +52,14 @@ from lastgood_server.wal.checks import invariant
 OBJECTS_MAX: Final = 12_288
 # This multiple of OBJECTS_MAX stays partly unpacked. Such spaces are smaller, and the garbage collector skips them.
 PARTLY_UNPACKED_FACTOR: Final = 5
+MANY_UNPACKED_DIVISOR: Final = 8  # above 1/N of OBJECTS_MAX, small spaces are packed again as soon as they change
 EVICTIONS_PER_ACCESS: Final = 2  # evictions attempted from each full cache when a space is added or unpacked
 UNPACKS_PER_GC: Final = 128  # spaces that are fully unpacked between two explicit garbage collections
 NAMES_PER_CHUNK: Final = 1_024
 REMOVED_UIDS_SLACK: Final = 64  # `Spaces.sorted_uids` is rebuilt when its removed uids exceed half of it by this many
 
 SpaceMetadata: TypeAlias = PackedSummary | SpaceState  # a read-only view with the fields of `PackedSummary`
-SpaceCounters: TypeAlias = Row | SpaceState  # a much cheaper view with only `size`, `lvc`, `epoch` and `seen`
+SpaceCounters: TypeAlias = Row | SpaceState  # a much cheaper view with only counters, such as `size` and `lvc`
 # Page tables with their snapshot ID. None denotes the live state, and 0 a table that an undo record retains.
 Tables: TypeAlias = list[tuple[int | None, Leaves]]
 
@@ -63,7 +68,7 @@ class FirstPage(NamedTuple):
     """A snapshot, and the slot of its page 0."""
 
     heap: Heap
-    snapshot_info: SnapshotInfo  # the snapshot's metadata
+    snapshot_info: SnapshotInfo
     slot: int
     root: bytes | None  # the digest of its content, if known
 
@@ -73,15 +78,15 @@ class Spaces:
 
     def __init__(self) -> None:
         self.uids: dict[str, int] = {}  # by name
-        # This is not a plain dict, because the `gc.freeze` at startup misses an empty one. Every full collection would
-        # then visit its entries.
+        # `gc.freeze` at startup exempts this from garbage collection. It would skip an empty plain dict, which CPython
+        # does not track; a defaultdict is always tracked.
         self.objects = defaultdict[int, SpaceState]()
         self.fully_unpacked = OrderedDict[int, None]()  # uids of the fully unpacked spaces, in eviction order
         self._partly_unpacked = OrderedDict[int, None]()  # uids of the other objects, in eviction order
         self.images: dict[int, AnyImage] = {}  # from the last freeze, or newer
         self.replaced: list[AnyImage] = []  # superseded images whose pages the durable checkpoint may still need
         self._unfrozen_uids = set[int]()  # spaces whose image is in no freeze, and can be freed once it is replaced
-        self.objects_max = OBJECTS_MAX
+        self.objects_max = OBJECTS_MAX  # the capacity of `fully_unpacked`
         self.packed_snapshot_count = 0  # number of snapshots in spaces that are neither deleted nor fully unpacked
         self.names = SortedNames()
         self.sorted_uids = array("Q")  # all uids in ascending order, including some of removed spaces
@@ -99,7 +104,7 @@ class Spaces:
             self.sorted_uids.append(space.uid)
         self.objects[space.uid] = space
         self.fully_unpacked[space.uid] = None
-        self._pack_some()
+        self._evict_excess_objects()
 
     def remove(self, space: SpaceState) -> None:
         """Removes a space permanently. Its last frozen image stays alive, because the checkpoint may need its pages."""
@@ -155,13 +160,18 @@ class Spaces:
         self.replaced = []
         return replaced_images
 
-    def window_weight(self, uid: int) -> WindowSize | None:
-        """Returns the size of a packed space's undo window, which determines its eviction rank."""
+    def undo_window_size(self, uid: int) -> WindowSize | None:
+        """Returns the size of a packed space's undo window, or None if its image is not packed."""
         image = self.images.get(uid)
         if not isinstance(image, Packed):
             return None
         row = image.row
-        return WindowSize(row.records, row.counted, row.retained_bytes, row.retains != 0)
+        return WindowSize(
+            record_count=row.records,
+            charged_bytes=row.counted,
+            retained_bytes=row.retained_bytes,
+            retains_pages=row.retains != 0,
+        )
 
     def undo_entry(self, uid: int, lvc: int) -> UndoEntry | None:
         """Returns the entry of that LVC in a packed space's undo window, if there is one."""
@@ -210,7 +220,7 @@ class Spaces:
         return packed
 
     def packed_summary(self, uid: int) -> PackedSummary | None:
-        """Returns the metadata of a space, or None if it is fully unpacked or does not exist."""
+        """Returns the fields that bulk rollbacks and reads need, or None if the space is fully unpacked or missing."""
         packed = self.last_packed(uid)
         return None if packed is None else packed.summarize(self.objects.get(uid))
 
@@ -231,6 +241,7 @@ class Spaces:
     def policy(self, uid: int) -> PolicyRecord:
         """Returns the policy of an existing space, which stays packed."""
         packed = None if uid in self.objects else self.packed(uid)
+        # The policy is in the row's cold section, the part that writes do not change.
         return self.objects[uid].policy if packed is None else policy_at(packed.raw, cold_offset(packed.row))
 
     def counters(self, uid: int) -> SpaceCounters | None:
@@ -269,14 +280,14 @@ class Spaces:
         return packed is not None and packed.is_certainly_at(lvc, bulk_seq)
 
     def newest_undo_key(self, uid: int) -> int:
-        """Returns the `UndoEntry.key` of the last change, or 0 if the undo window is empty."""
+        """Returns the log position (`UndoEntry.key`) of the last change, or 0 if the undo window is empty."""
         if (space := self.objects.get(uid)) is not None:
             return space.window.newest_key
         packed = self.packed(uid)
         return 0 if packed is None else packed.newest_key
 
     def packed_meta(self, uid: int) -> tuple[SpaceMeta, int] | None:
-        """Returns the metadata of a packed space, and the first LVC of its undo window.
+        """Returns the settings and counters of a packed space, and the first LVC of its undo window.
 
         Returns None for a fully unpacked space, for which an ordinary lookup is just as cheap.
         """
@@ -365,7 +376,7 @@ class Spaces:
             _, row, _ = space.packed_parts
             if row.retains:  # Evicting an undo record that retains pages requires its leaves.
                 self.unpack_fully(space)
-        self._pack_some()
+        self._evict_excess_objects()
         return space
 
     def _collect_garbage_if_due(self) -> None:
@@ -391,7 +402,7 @@ class Spaces:
         return space
 
     def find(self, name: str) -> SpaceState | None:
-        """Returns the space with this name for a small write. It may be only partly unpacked."""
+        """Returns the space with this name, unpacked at least far enough for a small write. It may evict others."""
         uid = self.uids.get(name)
         return None if uid is None else self.objects.get(uid) or self.unpack_for_write(uid)
 
@@ -403,8 +414,8 @@ class Spaces:
         page_size = space.page_size
         for offset, _ in writes:
             page = offset // page_size
-            leaf = leaves.get(page >> 8)
-            if leaf is None or page & 255 >= len(leaf.slot_of):
+            leaf = leaves.get(page // LEAF_PAGES)
+            if leaf is None or page % LEAF_PAGES >= len(leaf.slot_of):
                 self.get_unpacked(space.uid)
                 return
 
@@ -426,17 +437,17 @@ class Spaces:
 
     @property
     def has_many_unpacked(self) -> bool:
-        return len(self.fully_unpacked) > self.objects_max // 8
+        return len(self.fully_unpacked) > self.objects_max // MANY_UNPACKED_DIVISOR
 
     def get_unpacked(self, uid: int) -> SpaceState | None:
         """Returns a space, fully unpacking it if necessary."""
         space = self.objects.get(uid) or self.unpack_for_write(uid)
         if space is not None and space.packed_parts is not None:
             self.unpack_fully(space)
-            self._pack_some()
+            self._evict_excess_objects()
         return space
 
-    def _pack_some(self) -> None:
+    def _evict_excess_objects(self) -> None:
         """Tries to evict the oldest objects from each cache that exceeds its capacity."""
         for uids, capacity in (
             (self.fully_unpacked, self.objects_max),

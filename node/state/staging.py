@@ -74,6 +74,7 @@ class StagingArea:
         """
         stage = self.stages.get(name)
         stored_parts = stage.parts if stage is not None else {}
+        # With N stored parts, one of the first N + 1 numbers is missing, so a huge `part_count` costs nothing.
         missing_part = next(
             (part for part in range(min(part_count, len(stored_parts) + 1)) if part not in stored_parts), None
         )
@@ -89,9 +90,9 @@ class StagingArea:
         """Loads the stages of a checkpoint."""
         for name, image in images.items():
             for part, writes in image.parts.items():
-                self.add(name, part, [(offset, memoryview(block)) for offset, block in writes], 0)
+                self.add(name, part, [(offset, memoryview(block)) for offset, block in writes], now_ms=0)
             self.stages[name].due_ms = image.due_ms
-        self.table.take_changed()
+        self.table.take_changed()  # Restored stages do not count as changes.
 
     def drop(self, name: str) -> None:
         stage = self.stages.pop(name, None)

@@ -2,6 +2,8 @@
 
 Compaction is local to a node. It changes where a blob (a group of records; see window.py) is stored, but never which
 records a space retains. It runs on the event loop, so each round has a budget of bytes to copy.
+
+The segment of a position in the undo log is `position >> OFFSET_BITS`.
 """
 
 from __future__ import annotations
@@ -25,6 +27,7 @@ READ_COST_DIVISOR: Final = 8  # reading this many bytes uses as much of the budg
 OVERSIZE_FACTOR: Final = 2
 OVERSIZE_LIVE_RATIO_MAX: Final = 0.6  # above 1 / OVERSIZE_FACTOR, because frames add a sixth to the shortest records
 OVERSIZE_COPY_BYTES_MAX: Final = 256 << 10
+_BUDGET_EXHAUSTED: Final = -1
 
 
 class UndoCompactor:
@@ -95,7 +98,7 @@ class UndoCompactor:
             if minimum_bytes > segment_capacity:
                 continue
             if not undo.ensure_capacity(minimum_bytes):  # Checking first avoids useless reads while the disk is full.
-                budget_bytes = -1
+                budget_bytes = _BUDGET_EXHAUSTED
                 break
             budget_bytes -= blob.stored_bytes // READ_COST_DIVISOR
             try:

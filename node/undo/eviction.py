@@ -43,7 +43,7 @@ class EvictionQueue:
         self._groups = defaultdict[int, dict[int, int]](dict)  # group -> uid -> sort key
         self._lowest_key_by_group: dict[int, int] = {}
         self._heap: list[int] = []
-        self._drop_restored()
+        self._clear_restored_ranks()
         self.outdated_uids.update(uids)
 
     def restore(self, uids: npt.NDArray[np.uint64], ranks: npt.NDArray[np.int64]) -> None:
@@ -80,7 +80,7 @@ class EvictionQueue:
         self._enqueue(uid, None)
         return uid
 
-    def _drop_restored(self) -> None:
+    def _clear_restored_ranks(self) -> None:
         """Forgets the ranks of a restored state."""
         # Restored ranks stay in sorted arrays, because enqueuing a million of them would dominate the startup time.
         self._restored_uids = array("Q")
@@ -101,7 +101,7 @@ class EvictionQueue:
         if cursor < len(uids):
             return min([self._restored_ranks[cursor] << UID_BITS | uids[cursor], *heap[:1]])
         if cursor:
-            self._drop_restored()
+            self._clear_restored_ranks()
         return heap[0] if heap else None
 
     def _enqueue(self, uid: int, rank: int | None) -> None:
@@ -116,14 +116,14 @@ class EvictionQueue:
         else:
             sort_key = group_keys[uid] = rank << UID_BITS | uid
             if lowest_key is None or sort_key < lowest_key:
-                self._set_lowest(group, sort_key)
+                self._set_lowest_key_of_group(group, sort_key)
                 return
         if not group_keys:
             self._lowest_key_by_group.pop(group, None)
         elif lowest_key is not None and lowest_key & _UID_MASK == uid:
-            self._set_lowest(group, min(group_keys.values()))
+            self._set_lowest_key_of_group(group, min(group_keys.values()))
 
-    def _set_lowest(self, group: int, sort_key: int) -> None:
+    def _set_lowest_key_of_group(self, group: int, sort_key: int) -> None:
         self._lowest_key_by_group[group] = sort_key
         heapq.heappush(self._heap, sort_key)
         if len(self._heap) > 2 * len(self._lowest_key_by_group) + STALE_KEYS_SLACK:

@@ -27,9 +27,7 @@ TX: Final = 1
 ROLLBACK: Final = 2
 # Flags of records.
 SETS_SIZE: Final = 1  # the transaction set the size after writing its ranges, which used an additional log_seq
-HAS_TRUNCATED_TAIL: Final = (
-    2  # the last range holds the bytes that the new size truncated, and has no log_seq of its own
-)
+HAS_TRUNCATED_TAIL: Final = 2  # the space shrank; the last range holds the removed bytes, and has no log_seq
 HAS_AUTHOR: Final = 4  # the transaction ID is followed by the number of the author (node/tables/authors.py)
 AUTHOR: Final = Layout(">I")
 
@@ -40,9 +38,8 @@ RANGE: Final = Layout(">QIIII")  # offset, length, length of the before-image, i
 PAGE_AND_RANGE: Final = Layout(">QQIBQIIII")  # one PAGE followed by one RANGE, which is the most common case
 # from_lvc, to_lvc, target snapshot (0 = none), snapshot of the state before the rollback, pages_reverted
 ROLLBACK_BODY: Final = Layout(">QQQQQ")
-RETAINED_PAGES_HEADER: Final = Layout(
-    ">QQQI?"
-)  # uid, lvc, offset, length of the image that follows, whether the image is complete
+# uid, lvc, offset, length of the before-image that follows, whether it is complete
+RETAINED_PAGES_HEADER: Final = Layout(">QQQI?")
 SMALL_STATE_BYTES_MAX: Final = 4096  # a state is small if it fits into one page of the minimum size
 # This fits a saved state of 256 KiB with its padding. For a larger space, the archive stores only periodic samples.
 MEDIUM_BYTES: Final = 384 << 10
@@ -123,6 +120,7 @@ invariant(
 
 def log_seq_count(ranges: Any, flags: Any) -> Any:
     """Returns how many log_seqs a transaction used. The arguments may be integers or NumPy columns."""
+    # One per range, plus one if the size was set, minus one for the range of a truncated tail.
     return ranges + (flags & SETS_SIZE) - (flags & HAS_TRUNCATED_TAIL) // HAS_TRUNCATED_TAIL
 
 
@@ -146,7 +144,7 @@ class UndoRecord(NamedTuple):
     tx_id: str
     page_rows: memoryview
     ranges: list[UndoRange]
-    rollback: tuple[int, int, int, int, int] | None  # the fields of ROLLED_BACK
+    rollback: tuple[int, int, int, int, int] | None  # the fields of ROLLBACK_BODY
     author: int  # number in node/tables/authors.py, 0 = none
 
     @property
@@ -169,7 +167,7 @@ def stored_pieces(pieces: BlobPieces) -> BlobPieces:
 
 
 _PEEKED_FIELDS: Final = Layout(">BxHH2xIQQ")  # selects kind, id_bytes, ranges, pages, uid and lvc from RECORD_HEADER
-_IMAGE_BYTES: Final = Layout(">12xI8x")  # selects the length of the before-image from RANGE
+_BEFORE_IMAGE_LENGTH: Final = Layout(">12xI8x")  # selects the length of the before-image from RANGE
 
 
 def peek_record(raw: memoryview, start: int) -> tuple[int, int, int]:
@@ -187,7 +185,7 @@ def peek_record(raw: memoryview, start: int) -> tuple[int, int, int]:
         return (
             uid,
             lvc,
-            ranges_start + len(range_rows) + sum(nbytes for (nbytes,) in _IMAGE_BYTES.iter_unpack(range_rows)),
+            ranges_start + len(range_rows) + sum(nbytes for (nbytes,) in _BEFORE_IMAGE_LENGTH.iter_unpack(range_rows)),
         )
     except layout_error as error:
         raise LocalCorruption(f"not an undo record of version {RECORD_VERSION}: {error}") from error
