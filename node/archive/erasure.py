@@ -20,7 +20,7 @@ from lastgood_server.node.archive.records import AT_MS
 from lastgood_server.node.archive.run import Run
 from lastgood_server.node.archive.runs import ChangesDatabase
 from lastgood_server.node.archive.sampling import SamplesDatabase
-from lastgood_server.node.archive.store import ANCHOR_TIER, ChainHead
+from lastgood_server.node.archive.store import ANCHOR_CODE, ChainHead
 from lastgood_server.node.archive.worker import Archive
 
 
@@ -33,7 +33,7 @@ def heads_losing_anchor(samples: SamplesDatabase, before_ms: int, exact_bytes_ma
         "SELECT head.* FROM head JOIN space USING(uid) JOIN step ON step.uid = head.uid AND level = ? "
         "AND newer_lvc = anchor WHERE anchor < head.lvc AND step.until_ms < ? AND (head.lvc < space.lvc OR size <= ?)"
     )
-    return [(uid, ChainHead(*row)) for uid, *row in samples.execute(query, (ANCHOR_TIER, before_ms, exact_bytes_max))]
+    return [(uid, ChainHead(*row)) for uid, *row in samples.execute(query, (ANCHOR_CODE, before_ms, exact_bytes_max))]
 
 
 def erase(archive: Archive, before_ms: int, exact_bytes_max: int) -> Iterator[None]:
@@ -58,12 +58,12 @@ def _erase_runs(runs: ChangesDatabase, block_id: int, before_ms: int) -> None:
     block = runs.verified_block(block_id)
     expired_runs: list[Run] = []
     retained_parts: list[RunDraft] = []
-    for (uid, lvc), position in block.run_positions.items():
+    for (uid, lvc), run_index in block.run_indexes.items():
         if (run := runs.run(uid, "lvc = ? AND block = ? AND first_ms < ?", lvc, block_id, before_ms)) is None:
             continue
         expired_runs.append(run)
         if run.has_individual_changes and run.last_ms >= before_ms:
-            draft = RunDraft.read(run, block, position)
+            draft = RunDraft.read(run, block, run_index)
             expired_count = int((draft.records.metadata[:, AT_MS] >= before_ms).argmax())
             with suppress(CorruptDelta):
                 retained_parts.append(slice_draft(draft, lvc + expired_count, run.last_lvc))

@@ -19,8 +19,9 @@ from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
 from lastgood_server.node.archive.retention_tiers import (
+    CHANGE_TIER,
     DETAIL_TIERS,
-    IMAGES_TIER,
+    FULL_BEFORE_IMAGES_TIER,
     MINUTE_MS,
     TIER_RETENTION_MS,
     TIERS,
@@ -49,21 +50,27 @@ def _eviction_rules(
     if largest.largest_bytes * LARGE_SHARE_DIVISOR > capacity_bytes:
         yield ThinningRule(tier, uid=largest.largest_uid)
     nbytes = sum(usage.nbytes for usage in usages)
-    tier_space_count = min(space_count, max(usage.spaces for usage in usages))
-    if 2 * sum(usage.spared_bytes for usage in usages) > nbytes:
-        yield ThinningRule(tier, spared=True)
+    tier_space_count = min(space_count, max(usage.space_count for usage in usages))
+    is_mostly_spared = 2 * sum(usage.spared_bytes for usage in usages) > nbytes
+    if is_mostly_spared:
+        yield ThinningRule(tier, revisits_spared_rows=True)
     yield ThinningRule(
-        tier, quiet_space_bytes_max=0 if tier == IMAGES_TIER else nbytes // (QUIET_DIVISOR * max(1, tier_space_count))
+        tier,
+        quiet_space_bytes_max=0
+        if tier == FULL_BEFORE_IMAGES_TIER
+        else nbytes // (QUIET_DIVISOR * max(1, tier_space_count)),
     )
-    yield ThinningRule(tier, spared=True)
+    yield ThinningRule(tier, revisits_spared_rows=True)
 
 
 def plan_eviction(files: Sequence[ThinnableFile], capacity_bytes: int, space_count: int) -> list[ThinningRule]:
     """Returns the rules that free disk space, in order of preference. `space_count` excludes deleted spaces."""
-    usages = {tier: [file.usage(tier) for file in files] for tier in (IMAGES_TIER, *TIERS)}
+    usages = {tier: [file.usage(tier) for file in files] for tier in (FULL_BEFORE_IMAGES_TIER, *TIERS)}
     tier_bytes = {tier: sum(usage.nbytes for usage in usages[tier]) for tier in TIERS}
-    first_tier = 0 if 2 * tier_bytes[0] > capacity_bytes else max(TIERS[1:], key=tier_bytes.__getitem__)
-    tiers = dict.fromkeys((IMAGES_TIER, first_tier, *TIERS))
+    first_tier = (
+        CHANGE_TIER if 2 * tier_bytes[CHANGE_TIER] > capacity_bytes else max(TIERS[1:], key=tier_bytes.__getitem__)
+    )
+    tiers = dict.fromkeys((FULL_BEFORE_IMAGES_TIER, first_tier, *TIERS))
     return [rule for tier in tiers for rule in _eviction_rules(tier, usages[tier], capacity_bytes, space_count)]
 
 
@@ -132,15 +139,13 @@ def total_used_bytes(files: Sequence[ThinnableFile]) -> int:
 
 
 def _extra_detail_rules(now_ms: int, detail_retention_ms: int) -> list[ThinningRule]:
-    # Thinning detail that is over a week old produces minutes that have already expired, so these are removed first.
+    # Thinning detail that is over a week old yields per-minute states that have expired; they are removed first.
     rules = [
         ThinningRule(tier, cutoff_ms=now_ms - TIER_RETENTION_MS[tier])
         for tier in TIERS[1:]
         if TIER_RETENTION_MS[tier] < detail_retention_ms
     ]
-    rules += [
-        ThinningRule(tier, cutoff_ms=now_ms - TIER_RETENTION_MS[0], is_extra_detail=True) for tier in DETAIL_TIERS
-    ]
+    rules += [ThinningRule(tier, cutoff_ms=now_ms - TIER_RETENTION_MS[0], expires_early=True) for tier in DETAIL_TIERS]
     return rules
 
 

@@ -24,11 +24,12 @@ from lastgood_server.wal.disk import Disk
 
 DAMAGED_DIRECTORY: Final = "archive-damaged"
 CORRUPT_COPIES_MAX: Final = 2  # corrupt copies that are retained of each file; the oldest is deleted first
-SUFFIXES: Final = ("-journal", "-wal", "")
+SQLITE_FILE_SUFFIXES: Final = ("-journal", "-wal", "")
+PRIMARY_CODE_MASK: Final = 0xFF  # reduces an extended result code of SQLite to its primary code
 # SQLITE_ERROR reports a missing table or column, and thus a corrupt schema.
 CORRUPT_CODES: Final = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR)
 DECODING_ERRORS: Final = (zstandard.ZstdError, struct.error, UnicodeDecodeError, UnknownFormat)
-ERRORS: Final = (sqlite3.Error, OSError, *DECODING_ERRORS)
+STORAGE_ERRORS: Final = (sqlite3.Error, OSError, *DECODING_ERRORS)
 
 T = TypeVar("T")
 D = TypeVar("D", bound=Database)
@@ -78,7 +79,7 @@ class ArchiveFile(Generic[D]):
                 self.opened.limit_growth(self.growth_bytes_max)
                 if self.secure_delete:
                     self.opened.execute("PRAGMA secure_delete=ON")
-            except ERRORS as error:
+            except STORAGE_ERRORS as error:
                 self._handle_error(error)
 
     def do(self, work: Callable[[D], T], default: Any) -> T:
@@ -88,7 +89,7 @@ class ArchiveFile(Generic[D]):
             return fallback if self.opened is None else work(self.opened)
         except (DamagedBlock, CorruptDelta) as error:
             self._on_damage(error)
-        except ERRORS as error:
+        except STORAGE_ERRORS as error:
             self._handle_error(error)
             self.open()  # immediately, because reads still work on a full disk
         return fallback
@@ -112,7 +113,7 @@ class ArchiveFile(Generic[D]):
         self.error = f"{self.name}: {error}"
         error.__traceback__ = None  # its frames hold cursors, which would keep the closed file locked
         self._disconnect()
-        primary_code = getattr(error, "sqlite_errorcode", 0) & 0xFF
+        primary_code = getattr(error, "sqlite_errorcode", 0) & PRIMARY_CODE_MASK
         if isinstance(error, DECODING_ERRORS) or primary_code in CORRUPT_CODES:
             with suppress(OSError):  # the file stays, and the next error moves it
                 self._set_aside()
@@ -124,7 +125,7 @@ class ArchiveFile(Generic[D]):
         disk.makedirs(self._damaged_directory)
         times_ms = self._set_aside_times_ms()
         at_ms = max([self.now_ms, *(earlier_ms + 1 for earlier_ms in times_ms)])
-        for suffix in SUFFIXES:
+        for suffix in SQLITE_FILE_SUFFIXES:
             if disk.exists(self._path + suffix):
                 disk.rename(self._path + suffix, f"{self._damaged_directory}/{at_ms}-{self.name}{suffix}")
         self.resets += 1
@@ -142,6 +143,6 @@ class ArchiveFile(Generic[D]):
     def delete_corrupt_copies(self, before_ms: int) -> None:
         """Deletes the corrupt copies that were set aside before that time. Raises OSError."""
         for at_ms in self._set_aside_times_ms():
-            for path in (f"{self._damaged_directory}/{at_ms}-{self.name}{suffix}" for suffix in SUFFIXES):
+            for path in (f"{self._damaged_directory}/{at_ms}-{self.name}{suffix}" for suffix in SQLITE_FILE_SUFFIXES):
                 if at_ms < before_ms and self._disk.exists(path):
                     self._disk.unlink(path)

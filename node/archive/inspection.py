@@ -63,7 +63,7 @@ def _fetchable_gaps(runs: ChangesDatabase, uid: int) -> list[Gap]:
 
 def verify_all_rows(archive: Archive, report: Callable[[str], None]) -> Iterator[None]:
     """Reads and verifies every row, and reports each corruption. Corrupt history becomes a gap."""
-    passes = [(archive.changes, "block", "id", _check_block), (archive.changes, "space", "uid", _check_rows)]
+    passes = [(archive.changes, "block", "id", _check_block), (archive.changes, "space", "uid", _discard_corrupt_runs)]
     for file, table, column, verify in passes:
         yield from _verify_each(archive, file, scan_keys(file, table, column), partial(verify, archive), report)
     for table in ("step", "piece"):
@@ -101,7 +101,7 @@ def _check_block(archive: Archive, block_id: int, runs: ChangesDatabase) -> None
         runs.verified_block(block_id, bypass_cache=True)
 
 
-def _check_rows(archive: Archive, uid: int, runs: ChangesDatabase) -> None:
+def _discard_corrupt_runs(archive: Archive, uid: int, runs: ChangesDatabase) -> None:
     """Deletes the rows of a space's runs that have a wrong checksum, and registers the resulting gaps."""
     rows = runs.execute("SELECT * FROM run WHERE uid = ?", (uid,))
     corrupt_keys = [row[:2] for row in rows if not unpack_run_numbers(row)]  # (uid, lvc)

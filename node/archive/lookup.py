@@ -1,7 +1,8 @@
 """Finds sampled states by time or version, and the deltas that rebuild them.
 
 A delta leads from a newer state to an older one. Consecutive deltas form a *chain*, whose newest state is its *head*
-and whose completely stored state is its *anchor* (store.py). The column `level` holds the tier of a row.
+and whose completely stored state is its *anchor* (store.py). The column `level` holds the tier of a row, or a code
+for a complete state, an anchor or a large delta.
 
 The functions run on the archive's thread, and raise the same errors as `SampleStore`.
 """
@@ -14,17 +15,17 @@ from itertools import chain
 from typing import Final, NamedTuple
 
 from lastgood_server.node.archive.deltas import Delta
-from lastgood_server.node.archive.retention_tiers import DAY_TIER, TIERS
+from lastgood_server.node.archive.retention_tiers import DAY_TIER, SECOND_TIER, TIERS
 from lastgood_server.node.archive.store import (
-    ANCHOR_TIER,
-    COMPLETE_TIER_BASE,
-    LARGE_TIER,
+    ANCHOR_CODE,
+    COMPLETE_STATE_CODE_BASE,
+    LARGE_DELTA_CODE,
     ChainHead,
     SampleStore,
     VersionInterval,
 )
 
-DELTA_TIERS: Final = (*TIERS, LARGE_TIER)
+DELTA_TIERS: Final = (*TIERS, LARGE_DELTA_CODE)
 
 
 class RebuildPlan(NamedTuple):
@@ -46,7 +47,7 @@ def _first(deltas: list[Delta]) -> Delta | None:
     return deltas[0] if deltas else None
 
 
-def _interval_of(delta: Delta | ChainHead) -> VersionInterval:
+def _version_interval_of(delta: Delta | ChainHead) -> VersionInterval:
     """Returns the version that a delta leads to, or that a head describes, with the time for which it was current."""
     return VersionInterval(delta.lvc, delta.created_ms, delta.until_ms)
 
@@ -67,10 +68,10 @@ def samples_around_time(
         next_by_time = _deltas_in_row(
             store, uid, "level = ? AND until_ms >= ? ORDER BY until_ms, newer_lvc", tier, at_ms
         )
-        intervals += map(_interval_of, (*earlier_row, *next_by_version, *next_by_time))
+        intervals += map(_version_interval_of, (*earlier_row, *next_by_version, *next_by_time))
     for condition in ("made_ms <= ? ORDER BY lvc DESC", "made_ms > ? ORDER BY lvc"):
         if (head := store.find_chain_head(uid, f"lvc < ? AND {condition}", newest.lvc, at_ms)) is not None:
-            intervals.append(_interval_of(head))
+            intervals.append(_version_interval_of(head))
     before = max((interval for interval in intervals if interval.created_ms <= at_ms), default=None)
     later = (
         interval for interval in intervals if interval.created_ms > at_ms and (before is None or interval > before)
@@ -78,20 +79,20 @@ def samples_around_time(
     return before, min(later, default=None)
 
 
-def reachable_chains(store: SampleStore, uid: int, down_to: int = -1) -> Iterator[range]:
-    """Yields the version range of each chain that can be rebuilt, newest first, until one extends below `down_to`.
+def reachable_chains(store: SampleStore, uid: int, down_to_lvc: int = -1) -> Iterator[range]:
+    """Yields the version range of each chain that can be rebuilt, newest first, until one passes `down_to_lvc`.
 
     States outside these chains can be rebuilt only from snapshots.
     """
     head: VersionInterval | ChainHead | None = store.newest(uid)
     while head is not None:
         start_lvc = head.lvc
-        while start_lvc >= down_to and (older_lvc := _oldest_in_one_row(store, uid, start_lvc)) is not None:
+        while start_lvc >= down_to_lvc and (older_lvc := _oldest_in_one_row(store, uid, start_lvc)) is not None:
             start_lvc = older_lvc
         yield range(start_lvc, head.lvc + 1)
         head = (
             None
-            if start_lvc < down_to
+            if start_lvc < down_to_lvc
             else store.find_chain_head(uid, "lvc < ? AND anchor NOT NULL ORDER BY lvc DESC", start_lvc)
         )
 
@@ -120,12 +121,12 @@ def samples_around_version(
         for after_lvc in {lvc, *lvcs_before_newer_chains[-1:]}:
             deltas += _deltas_in_row(store, uid, "level = ? AND newer_lvc > ? ORDER BY newer_lvc", tier, after_lvc)
         intervals += [VersionInterval(delta.newer_lvc, delta.newer_ms, delta.newer_ms) for delta in deltas]
-        intervals += map(_interval_of, deltas)
+        intervals += map(_version_interval_of, deltas)
     heads = (
         store.find_chain_head(uid, condition, lvc)
         for condition in ("lvc < ? ORDER BY lvc DESC", "lvc > ? ORDER BY lvc")
     )
-    intervals += [_interval_of(head) for head in heads if head is not None]
+    intervals += [_version_interval_of(head) for head in heads if head is not None]
     if (newest := store.newest(uid)) is not None:
         intervals.append(newest._replace(until_ms=newest.created_ms))
     intervals = [interval for interval in intervals if any(interval.lvc in span for span in spans)]
@@ -143,7 +144,7 @@ def retained_since(store: SampleStore, uid: int) -> list[int | None]:
     oldest_head = store.find_chain_head(uid, "anchor NOT NULL ORDER BY lvc")
     since_ms: list[int | None] = []
     for tier in TIERS:
-        condition = f"level IN ({DAY_TIER}, {LARGE_TIER})" if tier == DAY_TIER else f"level = {tier}"
+        condition = f"level IN ({DAY_TIER}, {LARGE_DELTA_CODE})" if tier == DAY_TIER else f"level = {tier}"
         oldest_row = _deltas_in_row(store, uid, f"{condition} AND newer_lvc > ? ORDER BY newer_lvc", oldest_lvc)
         times_ms = [oldest_row[-1].until_ms] if oldest_row else []
         if oldest_head is not None and tier == DAY_TIER:
@@ -160,8 +161,10 @@ def plan_rebuild(store: SampleStore, uid: int, start_lvc: int | None, lvc: int) 
     # Complete states without a checksum are ignored, because release 0.4.0 omitted pages from some of them.
     nearest_complete = "level = ? AND newer_lvc >= ? AND checksums NOT NULL ORDER BY newer_lvc"
     query = f"SELECT newer_lvc, level FROM step WHERE uid = ? AND {nearest_complete} LIMIT 1"
-    complete_state_rows = [row for tier in TIERS for row in store.execute(query, (uid, COMPLETE_TIER_BASE + tier, lvc))]
-    complete_lvc, tier = min(complete_state_rows, default=(None, 0))
+    complete_state_rows = [
+        row for tier in TIERS for row in store.execute(query, (uid, COMPLETE_STATE_CODE_BASE + tier, lvc))
+    ]
+    complete_lvc, complete_code = min(complete_state_rows, default=(None, 0))
     head = (
         None if start_lvc is not None else store.find_chain_head(uid, "lvc >= ? AND anchor NOT NULL ORDER BY lvc", lvc)
     )
@@ -170,11 +173,12 @@ def plan_rebuild(store: SampleStore, uid: int, start_lvc: int | None, lvc: int) 
         raise LookupError(f"no chain of deltas contains LVC {lvc}")
     if complete_lvc is not None and complete_lvc < newest_lvc:
         return RebuildPlan(
-            _deltas_in_row(store, uid, nearest_complete, tier, lvc)[0], _deltas_between(store, uid, complete_lvc, lvc)
+            _deltas_in_row(store, uid, nearest_complete, complete_code, lvc)[0],
+            _deltas_between(store, uid, complete_lvc, lvc),
         )
     if head is None or head.anchor is None:
         return RebuildPlan(None, _deltas_between(store, uid, newest_lvc, lvc))
-    anchor = _deltas_in_row(store, uid, "level = ? AND newer_lvc = ?", ANCHOR_TIER, head.anchor)[0]
+    anchor = _deltas_in_row(store, uid, "level = ? AND newer_lvc = ?", ANCHOR_CODE, head.anchor)[0]
     if lvc <= anchor.lvc:
         return RebuildPlan(anchor, _deltas_between(store, uid, anchor.lvc, lvc))
     # XOR deltas work in both directions. The rebuild goes forward from the anchor to the head, and back from there,
@@ -217,7 +221,7 @@ def finest_deltas_from(store: SampleStore, uid: int, lvc: int) -> Iterator[tuple
     """
     row_cache: dict[int, Delta] = {}
     while True:
-        tier = 0
+        tier = SECOND_TIER
         delta = row_cache.get(lvc) or _finest_delta(store, uid, lvc, row_cache)
         while delta is None and tier < DAY_TIER:
             tier += 1
@@ -231,7 +235,7 @@ def finest_deltas_from(store: SampleStore, uid: int, lvc: int) -> Iterator[tuple
 def delta_from(store: SampleStore, uid: int, lvc: int) -> Delta | None:
     """Returns the shortest delta that leads back from that version, even if it is in pieces."""
     _, delta = next(finest_deltas_from(store, uid, lvc), (0, None))
-    return delta or _first(_deltas_in_row(store, uid, "level = ? AND newer_lvc = ?", LARGE_TIER, lvc))
+    return delta or _first(_deltas_in_row(store, uid, "level = ? AND newer_lvc = ?", LARGE_DELTA_CODE, lvc))
 
 
 def can_drop_deltas_across(store: SampleStore, uid: int, lvc: int) -> bool:

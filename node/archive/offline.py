@@ -15,7 +15,7 @@ import zstandard
 from lastgood_server.node.archive import runs, store
 from lastgood_server.node.archive.blocks import Block, DamagedBlock, EncodedBlock
 from lastgood_server.node.archive.deltas import CorruptDelta, decode
-from lastgood_server.node.archive.file import CORRUPT_CODES, DECODING_ERRORS
+from lastgood_server.node.archive.file import CORRUPT_CODES, DECODING_ERRORS, PRIMARY_CODE_MASK
 from lastgood_server.node.archive.run import unpack_run_numbers
 from lastgood_server.node.archive.worker import CHANGES_FILE, SAMPLES_FILE
 from lastgood_server.wal.checks import Corrupt
@@ -36,7 +36,7 @@ def verify_archive(directory: Path) -> tuple[int, list[Corrupt]]:
             with _read_only(path) as connection:
                 faults = [*islice(_check_file(path.name, connection), REPORTED_FAULTS_MAX)]
         except (sqlite3.Error, UnicodeDecodeError) as error:
-            primary_code = getattr(error, "sqlite_errorcode", sqlite3.SQLITE_CORRUPT) & 0xFF
+            primary_code = getattr(error, "sqlite_errorcode", sqlite3.SQLITE_CORRUPT) & PRIMARY_CODE_MASK
             if primary_code not in CORRUPT_CODES:
                 raise OSError(f"{path.name}: {error}") from error
             faults = [f"a corrupt file: {error}"]

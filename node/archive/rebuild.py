@@ -29,12 +29,12 @@ class Rebuild:
         self.checksum: int | None = None  # set by the last step; 0 if an older release recorded the state
         self._lvc = lvc
         self._from_anchor = from_anchor
-        self._steps: tuple[SampleStore, Iterator[OlderState]] | None = None
+        self._store_and_steps: tuple[SampleStore, Iterator[OlderState]] | None = None
 
     def step(self, store: SampleStore) -> OlderState:
         """Returns the next pages. Raises LookupError if a delta is missing, CorruptDelta, CorruptSlot."""
-        self._steps = self._steps or (store, self._generate_steps(store))
-        original_store, steps = self._steps
+        self._store_and_steps = self._store_and_steps or (store, self._generate_steps(store))
+        original_store, steps = self._store_and_steps
         if original_store is not store:  # the file was reopened after an error
             raise LookupError("the samples file was reopened during the rebuild")
         return next(steps)

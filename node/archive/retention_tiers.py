@@ -13,24 +13,29 @@ from typing import Final, Literal, NamedTuple, Protocol
 MINUTE_MS: Final = 60_000
 DAY_MS: Final = 24 * 60 * MINUTE_MS
 FOREVER_MS: Final = 1 << 62
+INFINITE_LVC: Final = 1 << 62  # greater than any version
+ANY_SPACE: Final = 0  # in place of a uid
 
-IMAGES_TIER: Final = -1  # the individual changes of large states, with all their before-images
+FULL_BEFORE_IMAGES_TIER: Final = -1  # the individual changes of large states, with all their before-images
 TIERS: Final = range(4)  # 0: each change or second, 1: minutes, 2: hours, 3: days
+CHANGE_TIER: Final = TIERS[0]  # its name in the changes file
+SECOND_TIER: Final = TIERS[0]  # its name in the samples file
 MINUTE_TIER: Final = TIERS[1]
 DAY_TIER: Final = TIERS[-1]
 TIER_INTERVAL_MS: Final = (0, MINUTE_MS, 60 * MINUTE_MS, DAY_MS)  # the time between two states in each tier
 TIER_RETENTION_MS: Final = (DAY_MS, 7 * DAY_MS, 30 * DAY_MS, 365 * DAY_MS)  # the retention of each tier
-# Changes and seconds that are older than TIER_RETENTION_MS[0] are *extra detail*, which occupies only spare space. By
+# Changes and samples that are older than TIER_RETENTION_MS[0] are *extra detail*, which occupies only spare space. By
 # default, it is retained up to this age.
 DEFAULT_DETAIL_RETENTION_MS: Final = 7 * DAY_MS
-DETAIL_TIERS: Final = (IMAGES_TIER, TIERS[0])
+DETAIL_TIERS: Final = (FULL_BEFORE_IMAGES_TIER, TIERS[0])
 RESOLUTIONS: Final = range(3)  # resolutions whose retention is reported: each change, each second and each minute
+CHANGE_RESOLUTION: Final = RESOLUTIONS[0]
 # Why retention is shorter than configured; see docs/internals/operation-rules.md.
 RetentionReason = Literal[
     "archive_full", "disk_full", "write_rate", "gap", "max_age", "upgrade", "unavailable", "no_spare_space", "clock",
     "thinned",
 ]  # fmt: skip
-BATCH_BYTES: Final = 128 << 10  # thinned at a time
+BATCH_BYTES: Final = 128 << 10  # the approximate size of a ThinningBatch
 
 
 class SpaceLifecycle(Enum):
@@ -45,7 +50,7 @@ class TierUsage(NamedTuple):
     """The disk usage of one tier in one file."""
 
     nbytes: int = 0
-    spaces: int = 0
+    space_count: int = 0
     spared_bytes: int = 0  # rows of rarely written spaces, which thinning has skipped so far
     largest_bytes: int = 0  # the usage of the space that occupies the most
     largest_uid: int = 0
@@ -56,10 +61,15 @@ class ThinningRule(NamedTuple):
 
     tier: int
     uid: int = 0  # if set, selects only the rows of this space
-    spared: bool = False  # selects the rows that earlier rules have spared, instead of the others
+    revisits_spared_rows: bool = False  # selects only the rows that earlier rules have spared
     quiet_space_bytes_max: int = 0  # spares the existing spaces that occupy at most this much of the tier
     cutoff_ms: int = 0  # if set, selects exactly the rows that are older than this time, even spared ones
-    is_extra_detail: bool = False  # these rows have not expired, but are extra detail whose disk space is needed
+    expires_early: bool = False  # these rows are extra detail whose disk space is needed
+
+    @property
+    def is_by_age(self) -> bool:
+        """Whether the rows are selected because of their age, and not because the archive is full."""
+        return bool(self.cutoff_ms)
 
 
 class ThinningBatch(NamedTuple):

@@ -20,20 +20,23 @@ from lastgood_server.node.archive.records import (
     LVC,
     UID,
 )
-from lastgood_server.node.archive.step import AuthorSummary
+from lastgood_server.node.archive.retention_tiers import CHANGE_TIER
+from lastgood_server.node.archive.step import UNKNOWN_AUTHOR, AuthorSummary
 from lastgood_server.node.tables.lineage import RECOVERY_COUNTER_JUMP
+
+NO_BLOCK: Final = 0  # the `block_id` of a run that is not stored yet
 
 # Flags of a run.
 HAS_STATE: Final = 1  # some of its states can be read from this run alone
-HAS_ALL_STATES: Final = 2  # all of its states can be read from this run alone
-HAS_IMAGES: Final = 4  # some of its changes can be undone, starting from a later state
+IS_SELF_CONTAINED: Final = 2  # all of its states can be read from this run alone
+HAS_BEFORE_IMAGES: Final = 4  # some of its changes can be undone, starting from a later state
 CAN_REBUILD_ALL_STATES: Final = 8  # each of its states can be read in one of these two ways
 
 # Columns of the table `run`. The checksum covers those before BLOCK_COLUMN, and `facts`, a packed list of integers.
 LVC_COLUMN: Final = 1
 FIRST_MS_COLUMN: Final = 2
 BLOCK_COLUMN: Final = 6
-NUMBERS_COLUMN: Final = 8
+FACTS_COLUMN: Final = 8
 CRC_COLUMN: Final = 9
 NUMBERS_PER_AUTHOR: Final = 6
 
@@ -60,39 +63,44 @@ class Run(msgspec.Struct, gc=False):
     """Describes consecutive changes of one space. Their content is stored in a compressed block."""
 
     uid: int
-    lvc: int  # the version before the first change
+    base_lvc: int  # the version before the first change
     last_lvc: int  # the version after the last change
-    since_ms: int  # the version `lvc` was current from this time at the latest
+    base_since_ms: int  # the version `base_lvc` was current from this time at the latest
     first_ms: int  # the time and log index of the first change
     first_index: int
     last_ms: int  # the time and log index of the last change
     last_index: int
     authors: dict[int, AuthorSummary]  # in the order of their first changes
-    tier: int = 0
+    tier: int = CHANGE_TIER
     flags: int = 0
-    block_id: int = 0  # 0 until the run is stored
+    block_id: int = NO_BLOCK
     nbytes: int = 0  # its share of the disk space
-    author_streak: int = 0  # the author of its first change also made at least this many immediately before the run
+    prior_same_author_changes: int = 0  # its first author made at least this many changes directly before it
 
     @classmethod
-    def of(cls, metadata: I64, since_ms: int) -> Run:
-        """Creates a run from rows of `Records.metadata`. The version before them was current from `since_ms` on."""
+    def of(cls, metadata: I64, base_since_ms: int) -> Run:
+        """Creates a run from rows of `Records.metadata`. The version before them dates from `base_since_ms`."""
         first = metadata[0].tolist()
         last = metadata[-1].tolist()
         times_and_indexes = first[AT_MS], first[INDEX], last[AT_MS], last[INDEX]
-        return cls(first[UID], first[LVC] - 1, last[LVC], since_ms, *times_and_indexes, summarize_authors(metadata))
+        return cls(
+            first[UID], first[LVC] - 1, last[LVC], base_since_ms, *times_and_indexes, summarize_authors(metadata)
+        )
 
     def set_predecessor(self, previous: NewestVersion) -> None:
-        """Sets `since_ms` and `author_streak` from the version before the run."""
-        self.since_ms = previous.created_ms
-        continues_streak = previous.lvc == self.lvc and previous.author == next(iter(self.authors))
-        self.author_streak = previous.author_streak if continues_streak else 0
+        """Sets `base_since_ms` and `prior_same_author_changes` from the version before the run."""
+        self.base_since_ms = previous.created_ms
+        continues_streak = previous.lvc == self.base_lvc and previous.author == next(iter(self.authors))
+        self.prior_same_author_changes = previous.streak_length if continues_streak else 0
 
     def newest(self) -> NewestVersion:
         """Describes the version after the run."""
         if len(self.authors) == 1:
             return NewestVersion(
-                self.last_lvc, self.last_ms, next(iter(self.authors)), self.author_streak + self.last_lvc - self.lvc
+                self.last_lvc,
+                self.last_ms,
+                next(iter(self.authors)),
+                self.prior_same_author_changes + self.last_lvc - self.base_lvc,
             )
         last_changes = sorted((summary.newest, author) for author, summary in self.authors.items())
         lvc_before_streak, _ = last_changes[-2]
@@ -102,22 +110,22 @@ class Run(msgspec.Struct, gc=False):
     @property
     def has_individual_changes(self) -> bool:
         """Whether its block stores the individual changes. A thinned run has at most the state before them."""
-        return self.tier <= 0
+        return self.tier <= CHANGE_TIER
 
     def row(self) -> tuple[Any, ...]:
         """Encodes the run as a table row.
 
         Versions and times in `facts` are relative, so that they pack into few bytes.
         """
-        lvc = self.lvc
+        lvc = self.base_lvc
         first_ms = self.first_ms
         numbers = [
             self.last_lvc - lvc,
-            first_ms - self.since_ms,
+            first_ms - self.base_since_ms,
             self.last_ms - first_ms,
             self.last_index - self.first_index,
         ]
-        numbers.append(self.author_streak)
+        numbers.append(self.prior_same_author_changes)
         for author, summary in self.authors.items():
             numbers += (
                 author,
@@ -137,7 +145,7 @@ class Run(msgspec.Struct, gc=False):
         if not (numbers := unpack_run_numbers(row)):
             return None
         uid, lvc, first_ms, first_index, tier, flags, block_id, nbytes, _, _ = row
-        change_count, idle_ms, duration_ms, index_span, author_streak, *author_numbers = numbers
+        change_count, idle_ms, duration_ms, index_span, prior_same_author_changes, *author_numbers = numbers
         authors = {}
         for start in range(0, len(author_numbers), NUMBERS_PER_AUTHOR):
             author, count, oldest, newest, oldest_ms, newest_ms = author_numbers[start : start + NUMBERS_PER_AUTHOR]
@@ -146,13 +154,22 @@ class Run(msgspec.Struct, gc=False):
             )
         times_and_indexes = first_ms - idle_ms, first_ms, first_index, first_ms + duration_ms, first_index + index_span
         return cls(
-            uid, lvc, lvc + change_count, *times_and_indexes, authors, tier, flags, block_id, nbytes, author_streak
+            uid,
+            lvc,
+            lvc + change_count,
+            *times_and_indexes,
+            authors,
+            tier,
+            flags,
+            block_id,
+            nbytes,
+            prior_same_author_changes,
         )
 
 
 def unpack_run_numbers(row: Sequence[Any]) -> list[int]:
     """Unpacks the column `facts`. Returns an empty list if the row is corrupt, which SQLite does not detect."""
-    packed_numbers = row[NUMBERS_COLUMN]
+    packed_numbers = row[FACTS_COLUMN]
     is_intact = type(packed_numbers) is bytes and row[CRC_COLUMN] == crc32(
         packed_numbers, crc32(_pack(row[:BLOCK_COLUMN]))
     )
@@ -174,10 +191,10 @@ def is_same_state(lvc: int, later_lvc: int) -> bool:
 class NewestVersion(NamedTuple):
     """The newest archived version of a space, which was current from `created_ms` at the latest.
 
-    At least the last `author_streak` changes were made by `author`.
+    At least the last `streak_length` changes were made by `author`.
     """
 
     lvc: int
     created_ms: int
-    author: int = 0
-    author_streak: int = 0
+    author: int = UNKNOWN_AUTHOR
+    streak_length: int = 0

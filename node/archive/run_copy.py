@@ -20,7 +20,13 @@ from lastgood_server.node.archive.blocks import Block, DamagedBlock, EncodedBloc
 from lastgood_server.node.archive.deltas import CorruptDelta
 from lastgood_server.node.archive.drafts import RunDraft, encode_drafts, slice_draft
 from lastgood_server.node.archive.gaps import Gap, GapKind
-from lastgood_server.node.archive.retention_tiers import RESOLUTIONS, TIER_RETENTION_MS
+from lastgood_server.node.archive.retention_tiers import (
+    ANY_SPACE,
+    CHANGE_RESOLUTION,
+    CHANGE_TIER,
+    RESOLUTIONS,
+    TIER_RETENTION_MS,
+)
 from lastgood_server.node.archive.run import CAN_REBUILD_ALL_STATES, HAS_STATE, Run
 from lastgood_server.node.archive.runs import ChangesDatabase
 
@@ -72,7 +78,7 @@ def _runs_by_block(runs: ChangesDatabase, gap: Gap, since_ms: int, unthinned_at_
         is_detailed = not unthinned_at_ms or _has_requested_detail(run, unthinned_at_ms)
         return run.last_lvc > gap.low and run.last_ms >= since_ms and is_detailed
 
-    older = (run for run in runs.runs(gap.uid, "lvc < ? ORDER BY lvc DESC", gap.high) if run.last_lvc > run.lvc)
+    older = (run for run in runs.runs(gap.uid, "lvc < ? ORDER BY lvc DESC", gap.high) if run.last_lvc > run.base_lvc)
     for _, group in groupby(takewhile(is_wanted, older), attrgetter("block_id")):
         yield [*group]
 
@@ -91,7 +97,7 @@ def batch_for_gaps(runs: ChangesDatabase, gaps: Sequence[Gap], since_ms: int, un
         block_id = group[0].block_id
         if nbytes >= PARCEL_BYTES and block_id not in runs_by_block:
             break
-        runs_by_block.setdefault(block_id, {}).update(((run.uid, run.lvc), run) for run in group)
+        runs_by_block.setdefault(block_id, {}).update(((run.uid, run.base_lvc), run) for run in group)
         nbytes += sum(run.nbytes for run in group)
 
     batch = RunBatch([], [])
@@ -99,7 +105,7 @@ def batch_for_gaps(runs: ChangesDatabase, gaps: Sequence[Gap], since_ms: int, un
         block = runs.verified_block(block_id)
         selected_runs = [run for _, run in sorted(runs_by_key.items())]
         parts = block.encoded
-        if runs_by_key.keys() != block.run_positions.keys():  # the block also contains runs that were not requested
+        if runs_by_key.keys() != block.run_indexes.keys():  # the block also contains runs that were not requested
             parts = encode_drafts([RunDraft.read(run, *runs.block_of(run)) for run in selected_runs], runs.compressor)
         batch.blocks.append((parts, [run.row() for run in selected_runs]))
     if not runs_by_block:
@@ -112,7 +118,7 @@ def batch_for_gaps(runs: ChangesDatabase, gaps: Sequence[Gap], since_ms: int, un
 def _current_since_ms(runs: ChangesDatabase, uid: int, lvc: int) -> int:
     """Returns the earliest time at which a version is known to have been current, or 0 if none is known."""
     if (run := runs.run(uid, "lvc = ?", lvc)) is not None:
-        return run.since_ms
+        return run.base_since_ms
     if (time_and_author := run_lookup.time_and_author(runs, uid, lvc)) is not None:
         created_ms, _ = time_and_author
         return created_ms
@@ -169,13 +175,13 @@ def _decode_and_verify(runs: ChangesDatabase, parts: EncodedBlock, rows: Sequenc
     except DamagedBlock as error:
         raise HistoryRejected(f"a block is damaged: {error}") from error
     received_runs = [*filter(None, map(Run.read, rows))]
-    if {(run.uid, run.lvc) for run in received_runs} != block.run_positions.keys():
+    if {(run.uid, run.base_lvc) for run in received_runs} != block.run_indexes.keys():
         raise HistoryRejected("the rows of a block are damaged")
     return block, received_runs
 
 
 def _store_block(
-    runs: ChangesDatabase, block: Block, received_runs: list[Run], lvc_limits: dict[int, int], compared_uids: set[int]
+    runs: ChangesDatabase, block: Block, received_runs: list[Run], lvc_limits: dict[int, int], verified_uids: set[int]
 ) -> int:
     """Stores the parts of a received block that the file lacks, and returns their number.
 
@@ -184,7 +190,7 @@ def _store_block(
     runs_and_ranges = [
         (run, missing_range)
         for run in received_runs
-        for missing_range in runs.missing_ranges(run.uid, run.lvc, min(run.last_lvc, lvc_limits[run.uid]))[::-1]
+        for missing_range in runs.missing_ranges(run.uid, run.base_lvc, min(run.last_lvc, lvc_limits[run.uid]))[::-1]
     ]
     # A marker is a run without changes that holds the last state before a gap. It must be removed, because it has the
     # same primary key as the fetched run.
@@ -193,14 +199,14 @@ def _store_block(
         for _, missing_range in runs_and_ranges
         if (marker := runs.run(missing_range.uid, "lvc = ?", missing_range.low)) is not None
     }
-    received_ranges = [(run.uid, run.lvc, run.last_lvc) for run in received_runs]
+    received_ranges = [(run.uid, run.base_lvc, run.last_lvc) for run in received_runs]
     needs_entire_block = received_ranges == [
         (missing_range.uid, missing_range.low, missing_range.high) for _, missing_range in runs_and_ranges
     ]
     for run, missing_range in runs_and_ranges[::-1]:
-        if run.has_individual_changes and run.uid not in compared_uids:
+        if run.has_individual_changes and run.uid not in verified_uids:
             _require_same_state(runs, block, run, missing_range.high)
-            compared_uids.add(run.uid)
+            verified_uids.add(run.uid)
     drafts = (
         []
         if needs_entire_block
@@ -218,11 +224,11 @@ def _store_block(
     for run in stored_runs:
         _correct_creation_time(runs, run.uid, run.last_lvc, run.last_ms)
         # The sender may have had less detail than this node would have kept. A run without flags has no states.
-        if run.tier > 0 and run.flags:
+        if run.tier > CHANGE_TIER and run.flags:
             for resolution in RESOLUTIONS[: run.tier + 1]:
-                runs.limit_retention(0, resolution, run.last_ms, "thinned")
-        elif run.tier == 0 and not run.flags:
-            runs.limit_retention(run.uid, 0, run.last_ms, "thinned")
+                runs.limit_retention(ANY_SPACE, resolution, run.last_ms, "thinned")
+        elif run.tier == CHANGE_TIER and not run.flags:
+            runs.limit_retention(run.uid, CHANGE_RESOLUTION, run.last_ms, "thinned")
     return len(runs_and_ranges)
 
 
@@ -233,7 +239,7 @@ def _require_same_state(runs: ChangesDatabase, block: Block, run: Run, lvc: int)
         if local_state is None:
             return
         _, local_content = local_state
-        for version, size, state in block.states_newest_first(block.run_positions[run.uid, run.lvc], lvc):
+        for version, size, state in block.states_newest_first(block.run_indexes[run.uid, run.base_lvc], lvc):
             if version == lvc and size <= len(state) and state[:size] != local_content:
                 raise HistoryRejected(f"version {lvc} differs from the one on this node", run.uid)
     except CorruptDelta as error:
@@ -247,7 +253,7 @@ def _slice_to_range(runs: ChangesDatabase, block: Block, run: Run, missing_range
     """
     try:
         draft = slice_draft(
-            RunDraft.read(run, block, block.run_positions[run.uid, run.lvc]), missing_range.low, missing_range.high
+            RunDraft.read(run, block, block.run_indexes[run.uid, run.base_lvc]), missing_range.low, missing_range.high
         )
     except CorruptDelta as error:
         raise HistoryRejected(str(error), run.uid) from error
@@ -256,16 +262,16 @@ def _slice_to_range(runs: ChangesDatabase, block: Block, run: Run, missing_range
     # The times of a thinned part are only bounds, which must not reach into this node's own runs.
     part = draft.run
     if missing_range.high < run.last_lvc and (next_run := runs.run(run.uid, "lvc = ?", missing_range.high)) is not None:
-        part.last_ms = min(part.last_ms, next_run.since_ms)
+        part.last_ms = min(part.last_ms, next_run.base_since_ms)
         part.last_index = min(part.last_index, next_run.first_index)
     if (
-        missing_range.low > run.lvc
+        missing_range.low > run.base_lvc
         and (previous_run := runs.run(run.uid, "lvc <= ? ORDER BY lvc DESC", missing_range.low)) is not None
     ):
         increment = 1 if marker is None else 0  # a marker already ends after the last known moment
         part.first_ms = max(part.first_ms, previous_run.last_ms + increment)
         part.first_index = max(part.first_index, previous_run.last_index + increment)
-        part.since_ms = previous_run.last_ms if marker is None else marker.since_ms
+        part.base_since_ms = previous_run.last_ms if marker is None else marker.base_since_ms
         if marker is not None:
             part.flags = marker.flags & HAS_STATE
             return RunDraft.read(marker, *runs.block_of(marker))._replace(run=part)
@@ -275,8 +281,8 @@ def _slice_to_range(runs: ChangesDatabase, block: Block, run: Run, missing_range
 def _correct_creation_time(runs: ChangesDatabase, uid: int, lvc: int, created_ms: int) -> None:
     """Records that version `lvc`, which follows a gap, was created at `created_ms`, if that is earlier than assumed."""
     if (next_run := runs.run(uid, "lvc = ?", lvc)) is not None:
-        if created_ms < next_run.since_ms:
-            next_run.since_ms = created_ms
+        if created_ms < next_run.base_since_ms:
+            next_run.base_since_ms = created_ms
             runs.put([next_run])
     elif (newest := runs.newest(uid)) is not None and newest.lvc == lvc and created_ms < newest.created_ms:
         runs.set_newest({uid: newest._replace(created_ms=created_ms)})

@@ -20,13 +20,14 @@ import zstandard
 from lastgood_server.node.archive import lookup
 from lastgood_server.node.archive.deltas import Delta, StateRef
 from lastgood_server.node.archive.gaps import SAMPLE_INTERVAL_MS_MAX, Gap
-from lastgood_server.node.archive.retention_tiers import DAY_TIER, MINUTE_MS
+from lastgood_server.node.archive.retention_tiers import DAY_TIER, MINUTE_MS, SECOND_TIER
 from lastgood_server.node.archive.run_copy import PARCEL_BYTES, HistoryRejected
 from lastgood_server.node.archive.sampling import SamplesDatabase
-from lastgood_server.node.archive.store import LARGE_TIER, DeltaRow, DeltaTooLarge, VersionInterval
+from lastgood_server.node.archive.store import LARGE_DELTA_CODE, DeltaRow, DeltaTooLarge, VersionInterval
 from lastgood_server.node.pages.heap import CorruptSlot
 
-DELTAS_MAX: Final = 4_096  # in one offer
+DELTAS_PER_OFFER_MAX: Final = 4_096
+NO_OLDER_SAMPLE: Final = -1  # the `low` of an unsampled range that precedes all samples on this node
 
 
 class SampleOffer(NamedTuple):
@@ -48,13 +49,13 @@ def offer_for(samples: SamplesDatabase, gap: Gap, since_ms: int, *, with_rows: b
     newest_sample, _ = lookup.samples_around_version(samples, gap.uid, gap.high)
     if newest_sample is None or newest_sample.lvc <= gap.low or newest_sample.until_ms < since_ms:
         return None
-    tier, _ = next(lookup.finest_deltas_from(samples, gap.uid, newest_sample.lvc), (0, None))
+    tier, _ = next(lookup.finest_deltas_from(samples, gap.uid, newest_sample.lvc), (SECOND_TIER, None))
     deltas: list[Delta] = []
     nbytes = 0
     for delta_tier, delta in lookup.finest_deltas_from(samples, gap.uid, gap.high) if with_rows else ():
-        is_full = nbytes >= PARCEL_BYTES or len(deltas) >= DELTAS_MAX  # the limits of one response
+        is_full = nbytes >= PARCEL_BYTES or len(deltas) >= DELTAS_PER_OFFER_MAX  # the limits of one response
         # Another member may have the samples that this one has skipped, so the offer ends before them.
-        skips_samples = delta_tier == 0 and delta.newer_ms - delta.until_ms > MINUTE_MS
+        skips_samples = delta_tier == SECOND_TIER and delta.newer_ms - delta.until_ms > MINUTE_MS
         is_too_old = delta.lvc <= gap.low or delta.until_ms < since_ms
         needs_new_offer = is_full or skips_samples or delta_tier != tier
         if is_too_old or (deltas and needs_new_offer):
@@ -62,7 +63,7 @@ def offer_for(samples: SamplesDatabase, gap: Gap, since_ms: int, *, with_rows: b
         tier = delta_tier
         nbytes += sum(map(len, delta.differences))
         deltas.append(delta)
-    first_tier, first_delta = next(lookup.finest_deltas_from(samples, gap.uid, gap.high), (0, None))
+    first_tier, first_delta = next(lookup.finest_deltas_from(samples, gap.uid, gap.high), (SECOND_TIER, None))
     has_rows = first_delta is not None and first_delta.lvc == newest_sample.lvc
     # A row of tier 0 holds the deltas of one minute. In other tiers, each delta has its own row.
     groups = groupby(deltas, lambda delta: delta.lvc if tier else delta.until_ms // MINUTE_MS)
@@ -75,7 +76,7 @@ def offer_for(samples: SamplesDatabase, gap: Gap, since_ms: int, *, with_rows: b
 
 
 def newest_unsampled_range(samples: SamplesDatabase, gap: Gap) -> Gap | None:
-    """Returns the newest unsampled range of a gap, or None. Its `low` is -1 if this node has no older sample.
+    """Returns the newest unsampled range of a gap, or None. Its `low` may be NO_OLDER_SAMPLE.
 
     `samples` must contain a sample of the version `gap.high` or later.
     """
@@ -92,7 +93,13 @@ def newest_unsampled_range(samples: SamplesDatabase, gap: Gap) -> Gap | None:
     is_covered = chain_start_lvc <= gap.low and (before is None or before.lvc > gap.low)
     if after is None or is_covered:
         return None
-    return Gap(uid, -1 if before is None else before.lvc, after.lvc, before.until_ms if before else 0, after.created_ms)
+    return Gap(
+        uid,
+        NO_OLDER_SAMPLE if before is None else before.lvc,
+        after.lvc,
+        before.until_ms if before else 0,
+        after.created_ms,
+    )
 
 
 def has_delta_across(samples: SamplesDatabase, unsampled: Gap) -> bool:
@@ -142,7 +149,7 @@ def add_bridge(samples: SamplesDatabase, newer: StateRef, older: StateRef, offer
         delta, is_large = samples.compute_delta(newer, older, offer.newest_sample.until_ms)
     except (CorruptSlot, DeltaTooLarge):
         return False
-    _insert_rows(samples, newer.uid, LARGE_TIER if is_large else offer.tier, [[delta]])
+    _insert_rows(samples, newer.uid, LARGE_DELTA_CODE if is_large else offer.tier, [[delta]])
     return True
 
 
@@ -165,8 +172,8 @@ def _insert_rows(samples: SamplesDatabase, uid: int, tier: int, rows: Sequence[S
     oldest = rows[-1][-1]
     newest = rows[0][0]
     for deltas in rows:
-        samples.insert(uid, tier, DeltaRow.of(*deltas))
-    samples.merge_into_coarser_tiers(uid, since_ms=oldest.until_ms)
+        samples.backfill(uid, tier, DeltaRow.of(*deltas))
+    samples.merge_uncovered(uid, skip_interval_at_ms=oldest.until_ms)
     samples.execute(
         "UPDATE gap SET end_ms = ? WHERE uid = ? AND level >= ? AND end_ms BETWEEN ? AND ?",
         (oldest.created_ms, uid, min(tier, DAY_TIER), oldest.created_ms, newest.newer_ms + SAMPLE_INTERVAL_MS_MAX),
@@ -179,7 +186,7 @@ def finish_unsampled_range(samples: SamplesDatabase, unsampled: Gap, *, is_fille
 
     With `is_filled`, a peer has confirmed that nothing is missing there, so the range no longer counts as a gap.
     """
-    samples.merge_into_coarser_tiers(unsampled.uid)
+    samples.merge_uncovered(unsampled.uid)
     if is_filled:
         samples.execute(
             "DELETE FROM gap WHERE uid = ? AND end_ms <= ?",

@@ -3,8 +3,9 @@
 The changes file (node/archive/runs.py) has each change of all spaces, and the states up to `exact_bytes_max`. The
 samples file (node/archive/store.py) has larger states, about one per second.
 
-Either file may be closed at any time, because of an error or because the budget is below LEAST_BYTES. Its operations
-then return a default value. The changes file also stores the gaps to fetch and the retention limits of both files.
+Either file may be closed at any time, because of an error or because the budget is below LEAST_BYTES. A call of
+`file.do(task, default)` then returns the default. The changes file also stores the gaps to fetch and the retention
+limits of both files.
 
 node/archive/__init__.py defines the terms of the archive, such as run, tier, thinning, sample and anchor.
 """
@@ -29,9 +30,11 @@ from lastgood_server.node.archive.file import ArchiveFile, Connect
 from lastgood_server.node.archive.gaps import GAP_TOLERANCES_MS, Gap, GapKind
 from lastgood_server.node.archive.rebuild import Rebuild
 from lastgood_server.node.archive.retention_tiers import (
+    ANY_SPACE,
+    CHANGE_TIER,
     DAY_TIER,
-    FOREVER_MS,
-    IMAGES_TIER,
+    FULL_BEFORE_IMAGES_TIER,
+    INFINITE_LVC,
     MINUTE_MS,
     RESOLUTIONS,
     TIER_RETENTION_MS,
@@ -46,7 +49,7 @@ from lastgood_server.node.archive.retention_tiers import (
 from lastgood_server.node.archive.run import HAS_STATE
 from lastgood_server.node.archive.runs import ChangesDatabase
 from lastgood_server.node.archive.sampling import DiskBudget, SamplesDatabase
-from lastgood_server.node.archive.step import AuthorSummary, OlderState, ReverseDelta, add_authors
+from lastgood_server.node.archive.step import UNKNOWN_AUTHOR, AuthorSummary, OlderState, ReverseDelta, add_authors
 from lastgood_server.node.archive.store import VersionInterval
 from lastgood_server.node.pages.digest import Buffer
 from lastgood_server.wal.disk import Disk
@@ -58,16 +61,18 @@ UNUSED_PAGES_DIVISOR: Final = 8  # a file may keep unused pages for new rows, up
 COMMIT_BYTES: Final = 2 << 20  # thinned per commit, because a commit writes whole pages and syncs them
 # Measuring the extra detail scans an index, so the result is reused for this long.
 EXTRA_MEASUREMENT_INTERVAL_MS: Final = 10 * MINUTE_MS
+UIDS_PER_QUERY: Final = 1_024
+NO_SAMPLE_LVC: Final = -1  # lower than any version
 NO_NEIGHBOURS: Final[tuple[VersionInterval | None, VersionInterval | None]] = (None, None)
 
 T = TypeVar("T")
 
 
 class Loss(NamedTuple):
-    """History that was lost before it expired. The uid 0 stands for any space, and the time 0 for an unknown bound."""
+    """History that was lost before it expired. The time 0 stands for an unknown bound."""
 
     reason: Literal["gap", "no_room", "damaged"]
-    uid: int = 0
+    uid: int = ANY_SPACE
     since_ms: int = 0
     until_ms: int = 0
 
@@ -75,11 +80,9 @@ class Loss(NamedTuple):
 class Coverage(NamedTuple):
     """Describes which history a node lacks within a range of a space's versions."""
 
-    missing_ranges: list[
-        tuple[int, int]
-    ]  # the missing ranges, newest first, as (version before the range, its last version)
+    missing_ranges: list[tuple[int, int]]  # newest first, as (version before the range, its last version)
     is_final: bool  # the node does not expect to fetch any of them
-    oldest_lvc: int = FOREVER_MS  # where its history of the space begins; the default means that it has none
+    oldest_lvc: int = INFINITE_LVC  # where its history of the space begins; the default means that it has none
     is_lost: bool = False  # some history is missing although it has not expired
     copy_age_s: float = float("inf")  # the time since it last stored another member's history of the space
 
@@ -230,7 +233,9 @@ class Archive:
             if not legacy_until_ms or self.changes.opened is None or all(gap.low for gap in gaps):
                 return gaps
             for resolution in RESOLUTIONS[1:]:
-                self._limit_retention(0, [resolution], samples.legacy_retained_since_ms(resolution - 1), "upgrade")
+                self._limit_retention(
+                    ANY_SPACE, [resolution], samples.legacy_retained_since_ms(resolution - 1), "upgrade"
+                )
 
             def is_sampled(gap: Gap) -> bool:
                 if gap.low:
@@ -248,12 +253,13 @@ class Archive:
         span_ms = gap.until_ms - gap.since_ms
         if kind is GapKind.SAMPLES:  # lost changes stay listed instead
             self._limit_retention(
-                0,
+                ANY_SPACE,
                 [resolution for resolution in RESOLUTIONS[1:] if span_ms > GAP_TOLERANCES_MS[resolution]],
                 gap.until_ms,
                 "gap",
             )
-        if gap.low >= 0 and span_ms > GAP_TOLERANCES_MS[-1]:
+        follows_known_state = gap.low >= 0
+        if follows_known_state and span_ms > GAP_TOLERANCES_MS[-1]:
             self.lose(Loss("gap", gap.uid, gap.since_ms, gap.until_ms))
 
     def _limit_retention(self, uid: int, resolutions: list[int], since_ms: int, reason: RetentionReason) -> None:
@@ -283,7 +289,7 @@ class Archive:
             oldest_run = runs.run(uid, "true ORDER BY lvc")
             knows_all_gaps = runs.gaps.is_complete and (newest := runs.newest(uid)) is not None and newest.lvc >= high
             is_final = knows_all_gaps and not runs.gaps.overlaps(GapKind.CHANGES, span)
-            oldest_lvc = FOREVER_MS if oldest_run is None else oldest_run.lvc
+            oldest_lvc = INFINITE_LVC if oldest_run is None else oldest_run.base_lvc
             return Coverage(missing_ranges, is_final, oldest_lvc, is_lost=runs.gaps.overlaps(GapKind.LOST, span))
 
         coverage: Coverage = self.changes.do(coverage_by_runs, nothing_covered)
@@ -313,7 +319,7 @@ class Archive:
             extra_limit_bytes=extra_limit_bytes,
         )
         choice = choose()
-        is_expired_or_extra = choice is not None and choice.batch.rule.cutoff_ms
+        is_expired_or_extra = choice is not None and choice.batch.rule.is_by_age
         if not is_expired_or_extra and self._is_over_limit() and self.samples.do(SamplesDatabase.evict_anchor, False):
             choice = choose()
         self._batch_file, batch = choice or (None, None)
@@ -327,9 +333,9 @@ class Archive:
         return self.nbytes > limit_bytes and total_used_bytes(self._thinnable_files) > limit_bytes
 
     def _reason_for(self, rule: ThinningRule) -> RetentionReason:
-        if rule.is_extra_detail:
+        if rule.expires_early:
             return "no_spare_space"
-        if rule.cutoff_ms:
+        if rule.is_by_age:
             return "clock"  # expiry shortens the reported retention only if the clock is set back afterwards
         return "disk_full" if self.disk_budget.is_reduced else "archive_full"
 
@@ -337,13 +343,13 @@ class Archive:
         """Thins the batch that `next_batch` has returned last."""
         lost_until_ms = 0 if self._batch_file is None else self._batch_file.thin(batch, lifecycles, now_ms)
         rule = batch.rule
-        if rule.cutoff_ms and rule.tier <= 0:
+        if rule.is_by_age and rule.tier <= CHANGE_TIER:
             self._extra_detail_bytes = max(0, self._extra_detail_bytes - batch.nbytes)
         if lost_until_ms:
             # The images tier affects only the finest resolution, and each coarser tier affects one more.
-            resolutions = [*RESOLUTIONS[: rule.tier - IMAGES_TIER + 1]]
+            resolutions = [*RESOLUTIONS[: rule.tier - FULL_BEFORE_IMAGES_TIER + 1]]
             self._limit_retention(rule.uid, resolutions, lost_until_ms, self._reason_for(rule))
-            if rule.tier == DAY_TIER and not rule.cutoff_ms:
+            if rule.tier == DAY_TIER and not rule.is_by_age:
                 self.lose(Loss("no_room", rule.uid, 0, lost_until_ms))
         self._uncommitted_bytes += batch.nbytes
         # The retention limits of samples are stored in the changes file, which must not lag behind their deletion.
@@ -399,11 +405,11 @@ class Archive:
         def origin_of_sample(samples: SamplesDatabase) -> tuple[int | None, int]:
             before, _ = lookup.samples_around_version(samples, uid, lvc + 1)
             if before is None or before.lvc != lvc:
-                return None, 0
+                return None, UNKNOWN_AUTHOR
             return before.created_ms or None, lookup.legacy_author(samples, uid, lvc)
 
         exact_origin = self.changes.do(lambda runs: run_lookup.time_and_author(runs, uid, lvc), None)
-        return exact_origin or self.run_on_samples(uid, origin_of_sample, (None, 0))
+        return exact_origin or self.run_on_samples(uid, origin_of_sample, (None, UNKNOWN_AUTHOR))
 
     def authors(self, uid: int, after_lvc: int, upto_lvc: int) -> dict[int, AuthorSummary]:
         """Counts the changes after `after_lvc` and up to `upto_lvc` by author. Omits those whose author is unknown."""
@@ -414,7 +420,7 @@ class Archive:
             if sum(summary.changes for summary in counts.values()) == upto_lvc - after_lvc:
                 return counts, after_lvc
             oldest_run = runs.run(uid, "true ORDER BY lvc")
-            return counts, upto_lvc if oldest_run is None else min(oldest_run.lvc, upto_lvc)
+            return counts, upto_lvc if oldest_run is None else min(oldest_run.base_lvc, upto_lvc)
 
         run_authors, legacy_upto_lvc = self.changes.do(count_in_runs, ({}, upto_lvc))
         if legacy_upto_lvc <= after_lvc:
@@ -432,7 +438,9 @@ class Archive:
         at_ms, _ = self.changes.do(lambda runs: run_lookup.time_and_author(runs, uid, step.newer_lvc), None) or (0, 0)
         change_count = step.newer_lvc - step.lvc
         authors = self.changes.do(lambda runs: run_lookup.authors(runs, uid, step.lvc, step.newer_lvc), {})
-        author = next((author for author, summary in authors.items() if summary.changes == change_count), 0)
+        author = next(
+            (author for author, summary in authors.items() if summary.changes == change_count), UNKNOWN_AUTHOR
+        )
         return replace(
             step, newer_ms=at_ms or step.newer_ms, author=author if authors or change_count > 1 else step.author
         )
@@ -444,13 +452,13 @@ class Archive:
         def retention_of_samples(samples: SamplesDatabase) -> tuple[list[int | None], int]:
             newest = samples.newest(uid)
             if newest is None:
-                return no_samples, -1
+                return no_samples, NO_SAMPLE_LVC
             return [
                 min(newest.created_ms, since_ms or newest.created_ms)
                 for since_ms in lookup.retained_since(samples, uid)
             ], newest.lvc
 
-        sample_retention = self.run_on_samples(uid, retention_of_samples, (no_samples, -1))
+        sample_retention = self.run_on_samples(uid, retention_of_samples, (no_samples, NO_SAMPLE_LVC))
         return self.changes.do(
             lambda runs: run_lookup.retained_since(runs, uid, lvc, *sample_retention), [None, *no_samples]
         )
@@ -505,7 +513,7 @@ class _GuardedFile:
 def _needs_samples(runs: ChangesDatabase, span: Gap) -> bool:
     """Returns whether any run in a range of versions has no state of its own."""
     first_run = runs.run(span.uid, "lvc <= ? ORDER BY lvc DESC", span.low)
-    first_lvc = first_run.lvc if first_run and first_run.last_lvc > span.low else span.low
+    first_lvc = first_run.base_lvc if first_run and first_run.last_lvc > span.low else span.low
     return runs.run(span.uid, f"lvc >= ? AND lvc < ? AND NOT flags & {HAS_STATE}", first_lvc, span.high) is not None
 
 
@@ -542,7 +550,7 @@ def _register_all_samples_as_missing(runs: ChangesDatabase) -> bool:
     Returns True, so that the caller can distinguish success from the default value of a failed task.
     """
     uid = 0
-    while uids := runs.uids(uid, 1_024):
+    while uids := runs.uids(uid, UIDS_PER_QUERY):
         gaps = [Gap(uid, 0, newest.lvc, 0, newest.created_ms) for uid, newest in runs.newest_versions(uids).items()]
         runs.gaps.add(gaps, [GapKind.SAMPLES])
         uid = uids[-1]

@@ -219,7 +219,7 @@ async def test_copy_pauses_while_the_disk_is_nearly_full(cluster_of):
 @pytest.mark.parametrize("seed", range(12))
 async def test_members_converge_after_random_outages(cluster_of, monkeypatch, seed):
     monkeypatch.setattr(run_copy, "PARCEL_BYTES", 1 << 20 if seed % 2 else 2_000)
-    monkeypatch.setattr(sample_copy, "DELTAS_MAX", 4_096 if seed % 2 else 3)
+    monkeypatch.setattr(sample_copy, "DELTAS_PER_OFFER_MAX", 4_096 if seed % 2 else 3)
     members = cluster_of(ROOMS | WORLD, seed=seed, level=7 if seed % 4 else 6, undo_bytes=3_000 * (seed % 3))
     rng = members.rng
     members.apply(TakeSnapshotsOp(["small", "room"]))

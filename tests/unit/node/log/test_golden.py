@@ -470,7 +470,7 @@ def test_archive_block_encoding_is_stable():
     entries = [BlockRun(uid, 0, 4, 2, b"0123456789"), BlockRun(uid + 7, 9, 0, 1, b"thinned")]
     changes = gatherer.records_between(uid, uid)
     changes = make_draft(
-        Run.of(changes.metadata, 0), changes, b"0123456789", has_images=True, prefix_bytes=4096
+        Run.of(changes.metadata, 0), changes, b"0123456789", keep_beyond_prefix=True, prefix_bytes=4096
     ).records
     encoded = blocks.encode(entries, changes, zstandard.ZstdCompressor())
     golden("archive-block.bin", b"".join(map(zstandard.decompress, encoded)))
