@@ -31,7 +31,7 @@ async def count_from_offset(space: lastgood.Space, state: dict[str, Any], log: P
         while True:
             batch = lines.readlines(1_000)
             if batch and not batch[-1].endswith(b"\n"):  # the last line is still being written
-                lines.seek(-len(batch.pop()), 1)
+                lines.seek(-len(batch.pop()), 1)  # rewinds to the start of that line
             if not batch:
                 await asyncio.sleep(0.1)
                 continue

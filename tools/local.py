@@ -47,7 +47,14 @@ from lastgood_server.tools.localfiles import (
     write_atomically,
     write_cluster,
 )
-from lastgood_server.tools.probe import leader_of, ready, ready_checks, usable, wait_until, why_not_ready
+from lastgood_server.tools.probe import (
+    is_ready_or_installing,
+    leader_of,
+    ready,
+    ready_checks,
+    wait_until,
+    why_not_ready,
+)
 
 NODES_MAX: Final = 9
 # Below the kernel's range for outgoing connections, so that no client takes the port of a node that is being restarted.
@@ -357,7 +364,7 @@ class LocalCluster:
         LocalClusterError if a node exits, and NotReady on timeout.
         """
         selected_ids = list(self._ids_or_all(node_ids))
-        is_acceptable = ready if installed else usable
+        is_acceptable = ready if installed else is_ready_or_installing
         pending_ids = list(selected_ids)
         trust = self.trust()
 

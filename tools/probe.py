@@ -79,7 +79,7 @@ def ready_checks(url: str, *, trust: Secrets = NO_CLIENT_SECRETS) -> dict[str, b
 
 
 def why_not_ready(url: str, *, trust: Secrets = NO_CLIENT_SECRETS) -> str:
-    """Explains why a node is not ready. Even if all its checks pass, the leader may receive no acknowledgements."""
+    """Diagnoses a node that is known to be unready. If its checks pass, replication must be the cause."""
     checks = _fetch_checks(url, trust)
     if checks and ready({check["name"]: check["ok"] for check in checks}):
         return "it is not acknowledging entries; its disk or its network may be slow"
@@ -88,6 +88,7 @@ def why_not_ready(url: str, *, trust: Secrets = NO_CLIENT_SECRETS) -> str:
 
 def link_error(url: str, *, trust: Secrets = NO_CLIENT_SECRETS) -> str | None:
     """Returns the unexpected error that prevents a node from connecting to its peers, or None."""
+    # The `links` check is present only when it fails.
     return next((check["detail"] for check in _fetch_checks(url, trust) if check["name"] == "links"), None)
 
 
@@ -95,7 +96,7 @@ def ready(checks: dict[str, bool]) -> bool:
     return bool(checks) and all(checks.values())
 
 
-def usable(checks: dict[str, bool]) -> bool:
+def is_ready_or_installing(checks: dict[str, bool]) -> bool:
     """Returns whether the node is ready or is receiving a snapshot transfer, which fails the `installing` check."""
     return ready(checks) or not checks.get("installing", True)
 

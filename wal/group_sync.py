@@ -57,7 +57,7 @@ class GroupSync:
             self._write_and_sync(batch.writes)
             for segment in batch.dropped_segments:
                 self.directory.drop(segment.segment_id)
-            self.directory.prepare_spare()
+            self.directory.prepare_spare()  # the file for the next segment
         except OSError as error:
             raise self._record_failure(batch, error) from error
         self.batches_synced = batch.number

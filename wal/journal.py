@@ -130,7 +130,7 @@ class RaftJournal:
         if not journal.segments:
             segment_directory.prepare_spare(config.effective_segment_bytes)
             journal._create_first_segment()
-        journal._start_write(journal.segments[-1], None)
+        journal._add_pending_write(journal.segments[-1], None)
         segment_directory.prepare_spare(config.effective_segment_bytes)
         return journal
 
@@ -346,8 +346,8 @@ class RaftJournal:
         self.last_term = self.terms.at(self.last_index) if self.last_index >= self.first_index else 0
 
     def compact_to(self, index: int) -> None:
-        """Marks entries below `index` as covered by a durable checkpoint. They are still kept for followers, within
-        `bytes_max`."""
+        """Records that a durable checkpoint covers entry `index`, so earlier entries may be dropped. They are still
+        kept for followers, within `bytes_max`."""
         if index <= self.base:
             return
         invariant(
@@ -473,7 +473,7 @@ class RaftJournal:
         self._forget_segments(dropped_segments)
         self.segments.append(segment)
         self._uncreated_segment_count += 1
-        self._start_write(segment, header)
+        self._add_pending_write(segment, header)
         return segment
 
     def _droppable_segments(self, new_bytes: int) -> list[Segment]:
@@ -510,7 +510,7 @@ class RaftJournal:
 
     # ------------------------------------------------------------------ making durable
 
-    def _start_write(self, segment: Segment, new_segment_header: SegmentHeader | None) -> None:
+    def _add_pending_write(self, segment: Segment, new_segment_header: SegmentHeader | None) -> None:
         self._pending_buffers = []
         self._pending_writes.append(SegmentWrite(segment, segment.end, self._pending_buffers, new_segment_header))
 
@@ -532,7 +532,7 @@ class RaftJournal:
         self._pending_bytes = 0
         self._dropped_segments = []
         self._pending_writes = []
-        self._start_write(self.segments[-1], None)
+        self._add_pending_write(self.segments[-1], None)
         return batch
 
     def set_disk_full_callback(self, try_free_disk_space: Callable[[int], bool]) -> None:
@@ -561,14 +561,12 @@ class RaftJournal:
         self.durable_lsn = batch.lsn
         self.durable_seq = batch.seq
         self._uncreated_segment_count -= len(batch.writes) - 1  # every write but the first has created a segment
-        recent = self.entry_cache
-        if recent.nbytes > recent.bytes_max:
+        cache = self.entry_cache
+        if cache.nbytes > cache.bytes_max:
             first_unsynced_index = self.last_index + 1
-            while (
-                first_unsynced_index > recent.first_index and self.lsn_of(first_unsynced_index - 1) > self.durable_lsn
-            ):
+            while first_unsynced_index > cache.first_index and self.lsn_of(first_unsynced_index - 1) > self.durable_lsn:
                 first_unsynced_index -= 1
-            recent.shrink_to_fit(first_unsynced_index)
+            cache.shrink_to_fit(first_unsynced_index)
 
     def sync_now(self) -> None:
         """Calls `flush`, `sync` and `mark_durable`, for callers that may block."""

@@ -215,7 +215,8 @@ def replay(journal: RaftJournal, directory: SegmentDirectory, oldest_id: int = 0
         raise Corrupt(directory.path(replayer.oldest_segment_id), 0, "a segment", "no file")
 
     obsolete_ids += _drop_segments_below(journal, replayer.oldest_segment_id)
-    obsolete_ids += all_ids[: len(all_ids) - len(segment_ids)]
+    skipped_ids = all_ids[: len(all_ids) - len(segment_ids)]
+    obsolete_ids += skipped_ids
     # The process that created the newest segment may have stopped before it synced the rename.
     directory.sync_directory()
     for segment_id in obsolete_ids:
@@ -271,9 +272,9 @@ def _replay_segment(
             raise Corrupt(file.path, scan.end, expected, "no intact frame")
         return None
     if unfinished_reset is None:
-        torn_tail = scan.check_end()
+        torn_tail = scan.find_torn_tail()
     else:
-        torn_tail = scan.check_end(unfinished_reset.offset, unfinished_reset.header.seq)
+        torn_tail = scan.find_torn_tail(unfinished_reset.offset, unfinished_reset.header.seq)
         journal.seq = unfinished_reset.header.seq - 1
         segment.end = unfinished_reset.offset
     durable_frame_count = max(0, durable_seq + 1 - header.first_seq)

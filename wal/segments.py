@@ -150,8 +150,8 @@ class SegmentDirectory:
         """Whether the spare file is allocated and either recycled or zeroed, so that `prepare_spare` has no work."""
         return self.is_spare_allocated and (self._spare_recycled or self._spare_zeroed_bytes >= self.segment_bytes)
 
-    def prepare_spare(self, bytes_to_zero: int = ZERO_STEP_BYTES) -> None:
-        """Allocates the spare file and, unless it is recycled, fills its next `bytes_to_zero` with zeros.
+    def prepare_spare(self, zero_fill_bytes: int = ZERO_STEP_BYTES) -> None:
+        """Allocates the spare file and, unless it is recycled, fills its next `zero_fill_bytes` with zeros.
 
         On a full disk, `is_spare_allocated` stays False and the next call retries. Other errors are raised.
         """
@@ -162,7 +162,7 @@ class SegmentDirectory:
                 raise
             return
         if not self._spare_recycled and self._spare_zeroed_bytes < self.segment_bytes:
-            stop = min(self._spare_zeroed_bytes + bytes_to_zero, self.segment_bytes)
+            stop = min(self._spare_zeroed_bytes + zero_fill_bytes, self.segment_bytes)
             write_zeros(spare, self._spare_zeroed_bytes, stop)
             self._spare_zeroed_bytes = stop
 
@@ -258,7 +258,7 @@ class SegmentScan:
             self.next_seq += 1
             yield ScannedFrame(offset, header, payload)
 
-    def check_end(self, reset_offset: int | None = None, reset_seq: int | None = None) -> TornTail | None:
+    def find_torn_tail(self, reset_offset: int | None = None, reset_seq: int | None = None) -> TornTail | None:
         """Returns the torn tail, or None if the segment ends cleanly. Raises Corrupt if a durable frame is invalid.
 
         An invalid frame counts as corrupt only if a later frame records it as durable. The mere existence of later

@@ -314,7 +314,7 @@ class UndoLog:
 
     def prepare_spare(self) -> None:
         """Preallocates the next segment if there is disk space. This takes a few milliseconds."""
-        self._directory.prepare_spare(bytes_to_zero=0)
+        self._directory.prepare_spare(zero_fill_bytes=0)
 
     # ------------------------------------------------------------------ reading
 
@@ -414,7 +414,7 @@ class UndoLog:
                 segment.file.fdatasync()
                 segment.end = segment.capacity = offset
 
-    def retain(self, position: int, nbytes: int) -> None:
+    def mark_live(self, position: int, nbytes: int) -> None:
         """Counts the record of `nbytes` at `position` as live, at recovery. Raises Corrupt if there is none."""
         segment = self._segments.get(position >> OFFSET_BITS)
         if segment is None or position & OFFSET_MASK >= segment.end:
@@ -427,7 +427,7 @@ class UndoLog:
         for segment in self._segments.values():
             segment.live_bytes = 0
         for position, nbytes in live_records:
-            self.retain(position, nbytes)
+            self.mark_live(position, nbytes)
 
     def require_headers(self) -> None:
         """Raises Corrupt if a segment with live records has an invalid header, which makes them all unreadable."""
@@ -460,7 +460,7 @@ class UndoLog:
     def pinned_segments(self) -> set[int]:
         return {segment_id for pin in self._pins for segment_id in pin.segment_ids}
 
-    def filter_unreferenced(self, segment_ids: Iterable[int]) -> set[int]:
+    def select_unreferenced(self, segment_ids: Iterable[int]) -> set[int]:
         """Selects the segments that no pin or cursor needs."""
         # A cursor may point to the start of a segment that does not exist yet. Subtracting 1 retains the preceding
         # segment, whose id would otherwise be reused.

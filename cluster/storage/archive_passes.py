@@ -76,7 +76,7 @@ class ArchivePasses:
         if runs is None:
             return
         if not runs.gaps.is_complete:
-            await self._thread.run_in_slices(inspection.register_legacy_gaps(archive))
+            await self._thread.run_slices_on_thread(inspection.register_legacy_gaps(archive))
         interval_ms = min(HOUR_MS, (self.age_ms_max or DAY_MS) // ERASURES_PER_MAX_AGE)
         if abs((now_ms := self._wall_ms()) - self._last_erasure_ms) >= interval_ms:
             self._last_erasure_ms = now_ms
@@ -97,7 +97,7 @@ class ArchivePasses:
                 await thread.run_throttled(
                     partial(archive.samples.do, partial(_move_anchor_to_head, head=head, state=state), None)
                 )
-        await thread.run_in_slices(erasure.erase(archive, before_ms, bytes_max))
+        await thread.run_slices_on_thread(erasure.erase(archive, before_ms, bytes_max))
         self._drop_cached_states()  # an erased state would otherwise stay readable for as long as it is being read
         for file in archive.files:
             await thread.do(partial(file.delete_corrupt_copies, set_aside_before_ms))
@@ -111,7 +111,9 @@ class ArchivePasses:
         """Reads the whole archive and returns a description of each fault."""
         faults: dict[str, None] = {}  # used as an ordered set
         self._last_scrub_ms = self._wall_ms()
-        await self._thread.run_in_slices(inspection.verify_all_rows(self._archive, faults.setdefault), pause_factor)
+        await self._thread.run_slices_on_thread(
+            inspection.verify_all_rows(self._archive, faults.setdefault), pause_factor
+        )
         if faults:
             log.warning("archive.damaged", reason=next(iter(faults)), damages=len(faults))
         return [*faults][:REPORTED_FAULTS_MAX]

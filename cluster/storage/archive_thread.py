@@ -34,20 +34,25 @@ def log_time_ms(machine: StateMachine) -> int:
 class ArchiveThread:
     """Runs tasks on the single thread that owns the archive's files.
 
-    Used only on the event loop. `work_s` returns the CPU time of the calling thread.
+    Used only on the event loop. `cpu_time_s` returns the CPU time of the calling thread.
     """
 
     def __init__(
-        self, machine: StateMachine, threads: Threads, post: Post, now: Callable[[], float], work_s: Callable[[], float]
+        self,
+        machine: StateMachine,
+        threads: Threads,
+        call_on_loop: Post,
+        now: Callable[[], float],
+        cpu_time_s: Callable[[], float],
     ) -> None:
         self._machine = machine
-        self._post = post
+        self._call_on_loop = call_on_loop
         self._now = now
-        self._cpu_time_s = work_s
+        self._cpu_time_s = cpu_time_s
         self._pool = threads.pool(1, name="archive")
 
     async def do(self, work: Callable[[], T]) -> T:
-        return await in_thread(self._pool.submit, self._post, work)
+        return await in_thread(self._pool.submit, self._call_on_loop, work)
 
     async def run_throttled(self, work: Callable[[], T], pause_factor: int = SHORT_PAUSE_FACTOR) -> T:
         """Runs background work on the thread, and then pauses for `pause_factor` times its CPU time."""
@@ -60,7 +65,7 @@ class ArchiveThread:
         await asyncio.sleep(min(pause_factor * cpu_s, PAUSE_S_MAX))
         return outcome
 
-    async def run_in_slices(self, steps: Iterator[None], pause_factor: int = SHORT_PAUSE_FACTOR) -> None:
+    async def run_slices_on_thread(self, steps: Iterator[None], pause_factor: int = SHORT_PAUSE_FACTOR) -> None:
         """Runs the steps of a long pass in the thread, for a few milliseconds at a time."""
 
         def run_slice() -> bool:
@@ -76,7 +81,7 @@ class ArchiveThread:
         while self._machine.busy:
             await asyncio.sleep(BUSY_POLL_S)
 
-    async def read_in_slices(self, start_read: Callable[[], Iterator[Any]]) -> Any:
+    async def read_slices_on_loop(self, start_read: Callable[[], Iterator[Any]]) -> Any:
         """Runs a long read of the node's state on the event loop, pausing regularly for other tasks."""
         await self.wait_until_readable()
         return await drain_slices(start_read(), self._now, self.wait_until_readable)

@@ -73,7 +73,7 @@ class Swarm:
 
 
 async def run_updates(
-    url: str, player_count: int, log: Callable[[str], object] = str, *, keep_open: bool = False
+    url: str, player_count: int, log: Callable[[str], object] = lambda _message: None, *, keep_open: bool = False
 ) -> tuple[list[UpdateMeasurement], int]:
     """Deploys each version while the players play. With `keep_open`, they then continue until it is cancelled.
 

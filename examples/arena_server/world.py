@@ -79,6 +79,7 @@ def walk(players: Array, directions: Directions) -> None:
 def find_robberies(players: Array) -> tuple[Array, Array]:
     """Returns the slots of thieves and victims. Each player robs the next in the same cell, so none is robbed twice."""
     slots = np.flatnonzero((players["key"] != 0) & (players["away"] == 0))
+    # Numbers each grid cell uniquely. Any factor that is at least the number of rows would do.
     cells = players["x"][slots] // CELL_WIDTH * WORLD_WIDTH + players["y"][slots] // CELL_WIDTH
     slots = slots[np.argsort(cells, kind="stable")]
     thief_indexes = np.flatnonzero(np.diff(np.sort(cells)) == 0)

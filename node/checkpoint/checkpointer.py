@@ -57,14 +57,14 @@ class Storage:
 
 
 class CheckpointRun:
-    """A checkpoint, or an install, that is being written."""
+    """A checkpoint, or an install, that is in progress."""
 
     def __init__(
         self, frozen: FrozenState, base: Base, undo_sync_job: UndoSyncJob, dead_segments: list[int], started_ms: float
     ) -> None:
         self.frozen = frozen
         self.base = base  # the log position and digest that identify this checkpoint
-        self.mark = undo_sync_job  # the part of the undo log that must be synced first
+        self.mark = undo_sync_job  # the undo log must be synced up to its `tail` before the commit
         self.dead_segments = dead_segments  # undo segments that can be dropped after the commit
         self.started_ms = started_ms
         # The worker thread sets these two, and the checkpointer adopts them after the commit.
@@ -105,7 +105,7 @@ class Checkpointer:
     ) -> None:
         self.machine = machine
         self.storage = storage
-        self.running = False
+        self.running = False  # whether a checkpoint, an install or a read of rows has exclusive use of the store
         self.failures = 0  # the number of checkpoints that have failed on a full disk since startup
         self._term_at = term_at
         self._submit = submit
@@ -120,9 +120,9 @@ class Checkpointer:
         # Holds superseded space images, so that their slots are not reused while the durable checkpoint needs them.
         self._needed: list[object] = []
         storage.recovered_state = None
-        undo_book = machine.registry.undo_index
-        blobs = ((blob_no, blob.pieces) for blob_no, blob in undo_book.blobs.items())
-        self._compactor = UndoCompactor(storage.undo, blobs, undo_book.next_blob_no)
+        undo_index = machine.registry.undo_index
+        blobs = ((blob_no, blob.pieces) for blob_no, blob in undo_index.blobs.items())
+        self._compactor = UndoCompactor(storage.undo, blobs, undo_index.next_blob_no)
         self._dead_segments: set[int] = set()  # undo segments to drop
         self._last_run_failed = False
         self.needs_rewrite = False  # set if stored rows are corrupt, so that the next checkpoint writes a new file
@@ -150,7 +150,7 @@ class Checkpointer:
         started_ms = self._monotonic_ms()
         self._compactor.compact(self.machine.registry.undo_index)
         frozen = self.machine.freeze()
-        self._needed += frozen.replaced
+        self._needed += frozen.replaced  # the images that this freeze has superseded
         frozen.replaced.clear()
         if self.needs_full_state:
             frozen = self.machine.freeze(whole=True)
@@ -182,7 +182,7 @@ class Checkpointer:
         storage = self.storage
         content_digest = run.content_digest = ContentDigest() if replace else self._content_digest
         digest = content_digest.compute(run.frozen)
-        if not run.base.digest:
+        if not run.base.digest:  # an install already has the digest from its sender
             run.base = msgspec.structs.replace(run.base, digest=digest)
         self._fault("hashed")
         try:
@@ -250,7 +250,7 @@ class Checkpointer:
 
     def drop_dead_undo_segments(self) -> None:
         """Drops undo segments that no checkpoint needs, unless a reader or the archive needs them."""
-        if self._dead_segments and (unused_ids := self.storage.undo.filter_unreferenced(self._dead_segments)):
+        if self._dead_segments and (unused_ids := self.storage.undo.select_unreferenced(self._dead_segments)):
             self.storage.undo.drop(sorted(unused_ids))
             self._compactor.forget(unused_ids)
             self._dead_segments -= unused_ids
@@ -260,6 +260,7 @@ class Checkpointer:
 
         No checkpoint may have started since the log ended at `tail`.
         """
+        # The high bits of a position are its segment ID, so the shift gives the start of the segment.
         self._dead_segments.update(
             segment_id for segment_id in self.storage.undo.dead_segments() if segment_id << OFFSET_BITS >= tail
         )

@@ -35,12 +35,12 @@ class ContentDigest:
         self._space_digests = initial_digests or DigestTable()
         self.packed_digests: dict[int, bytes] = {}  # the digests of the packed spaces in the last state, by uid
 
-    def compute(self, frozen: FrozenState, *, again: bool = False) -> bytes:
+    def compute(self, frozen: FrozenState, *, cache_packed_digests: bool = False) -> bytes:
         """Returns the digest of a frozen state, and hashes all its leaves as a side effect.
 
-        Pass `again` if the same state will be hashed again for a checkpoint. Packed spaces then cache their digests.
+        Pass `cache_packed_digests` if the same state will be hashed again for a checkpoint.
         """
-        if frozen.whole:
+        if frozen.whole:  # it contains all spaces, and not only the changed ones
             self._space_digests = DigestTable()
         self.packed_digests = {}
         digests = {}
@@ -48,15 +48,14 @@ class ContentDigest:
         for uid, image in stored_images(frozen.spaces).items():
             if isinstance(image, Packed):
                 digests[uid] = self.packed_digests[uid] = packed_digest(image)
-                image.digest = image.digest if again else None
+                image.digest = image.digest if cache_packed_digests else None
             else:
                 _hash_all_leaves(image)
                 digests[uid] = _legacy_space_digest(image) if level < PACKED_SPACES else space_digest(image, level, {})
         self._space_digests.update(digests, frozen.removed_uids)
         hasher = _STATE_HASHER.copy()
-        hasher.update(
-            _encode(msgspec.structs.replace(frozen.meta, next_blob_number=0))
-        )  # `next_blob_number` differs between nodes
+        # `next_blob_number` is excluded, because it differs between nodes.
+        hasher.update(_encode(msgspec.structs.replace(frozen.meta, next_blob_number=0)))
         self._space_digests.feed(hasher)
         return hasher.digest(DIGEST_BYTES)
 
@@ -69,7 +68,7 @@ def _hash_all_leaves(image: SpaceImage) -> None:
 
 
 def _legacy_space_digest(image: SpaceImage) -> bytes:
-    """Returns the digest of a space as releases below level PACKED_SPACES compute it."""
+    """Returns the digest of a space as releases below feature level PACKED_SPACES compute it."""
     hasher = _SPACE_HASHER.copy()
     hasher.update(_encode((*canonical_meta(image.meta), image.window.first_lvc, image.window.count)))
     _hash_page_table(hasher, image.leaves)

@@ -113,7 +113,7 @@ def open_storage(
 ) -> Storage:
     """Opens the checkpoint, heaps and undo log in `directory`, at the newest durable checkpoint.
 
-    If `storage.recovered` is not None, pass it to `StateMachine.restore` before any slot is allocated. `incarnation` is
+    Pass any `storage.recovered_state` to `StateMachine.restore` before any slot is allocated. `incarnation` is
     the random ID of the data directory, and files of another incarnation are rejected. LMDB needs a real
     directory, so with a simulated disk, pass `checkpoint_directory` or a different `open_store`. `fault` lets tests
     inject failures.
@@ -150,7 +150,7 @@ def _recover_storage(store: CheckpointBackend, undo: UndoLog, ballast: Ballast, 
     if checkpoint is None:
         undo.truncate_to(0)
         ballast.refill()
-        return Storage(store, undo, ballast, RowIndex(), None, None)
+        return Storage(store, undo, ballast, RowIndex(), base=None, recovered_state=None)
     undo.truncate_to(checkpoint.header.undo_tail)
     # The live records of the undo log are the stored pieces of all blobs (groups of undo records).
     undo.set_live_records(piece for pieces in checkpoint.frozen.blobs.values() for piece in stored_pieces(pieces))
@@ -184,7 +184,7 @@ def verify_heap_sample(heaps: HeapSet) -> None:
     That indicates a wrong heap file. An isolated corrupt page is instead handled when it is first read.
     """
     for heap in heaps.heaps.values():
-        used_slots = np.flatnonzero(heap.refs[1 : heap.slots]) + 1
+        used_slots = np.flatnonzero(heap.refs[1 : heap.slots]) + 1  # slot 0 is the absent page
         step = max(1, len(used_slots) // SAMPLED_PAGES)
         sampled_slots = used_slots[::step][: 2 * SAMPLED_PAGES].tolist()
         corrupt_slots = [slot for slot in sampled_slots if not heap.reverify_slot(slot)]
@@ -272,12 +272,13 @@ class _CheckpointLoader:
         """Yields the decoded (key, row) pairs of a table. For speed, each batch is decoded as one msgpack array."""
         rows = self.store.rows(table.name)
         decode_key = table.names.decode
+        row_type = table.kind
         while batch := list(islice(rows, DECODE_BATCH_ROWS)):
             keys, stored_values = zip(*batch, strict=True)
             self._verify_checksums(table.name, keys, stored_values)
             array_header = MSGPACK_ARRAY_HEADER.pack(MSGPACK_ARRAY32_TAG, len(stored_values))
             encoded_array = b"".join([array_header, *[value[: -CRC.size] for value in stored_values]])
-            decoded_rows = self._decode(encoded_array, GenericAlias(list, (table.kind,)))
+            decoded_rows = self._decode(encoded_array, GenericAlias(list, (row_type,)))
             yield from zip(map(decode_key, keys), decoded_rows, strict=True)
 
     def _decode(self, value: bytes | memoryview, row_type: object) -> Any:
@@ -324,6 +325,7 @@ class _CheckpointLoader:
         self, spaces: dict[int, AnyImage]
     ) -> tuple[DigestTable, RecoverySummary, list[tuple[bytes, bytes]]]:
         """Adds all packed spaces to `spaces`. Returns their digests and summary, and the rows of the other spaces.
+
         A packed space is a single row (node/state/packed.py). There may be millions, so they stay encoded.
         """
         ordinary_rows: list[tuple[bytes, bytes]] = []
@@ -417,7 +419,7 @@ class _CheckpointLoader:
             if start_lvc + chunk.rows != next_lvc:
                 raise Corrupt(location, 0, f"undo records from LVC {start_lvc + chunk.rows}", next_lvc)
         columns = tuple(map(b"".join, zip(*(chunk.columns for _, chunk in chunks), strict=True)))
-        if not count:
+        if not count:  # an empty window
             return WindowImage(first_lvc, 0, first_lvc, columns_of(b""), retained_leaves)
         if chunks:
             start_lvc, _ = chunks[0]
@@ -428,5 +430,6 @@ class _CheckpointLoader:
             expected = f"undo records of LVCs {first_lvc} to {first_lvc + count - 1}"
             raise Corrupt(location, 0, expected, f"{start_lvc} to {start_lvc + stored_count - 1}")
         evicted_count = first_lvc - start_lvc
+        # A column has one fixed-size value per record, so the quotient is the size of a value.
         columns = tuple(column[evicted_count * (len(column) // stored_count) :] for column in columns)
         return WindowImage(first_lvc, count, first_lvc, columns, retained_leaves)

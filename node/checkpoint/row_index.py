@@ -89,6 +89,7 @@ class CheckpointPlan:
 
     With `replace`, all rows are rewritten, for example after a snapshot transfer. The row index must then be empty.
 
+    Unless `frozen.whole` is set, `frozen` contains only the changes since the previous freeze.
     `packed_digests` has the digest of each packed space in `frozen`, by uid.
     """
 
@@ -161,11 +162,11 @@ class CheckpointPlan:
             fields = planned_space.snapshots[snapshot_id] = (frozenset(image.meta.facts.pins), image.meta.root)
             if stored_space.snapshots.get(snapshot_id) == fields:
                 continue
-            table_id = (uid, SNAPSHOT_PAGE_TABLE, snapshot_id)
+            page_table_id = (uid, SNAPSHOT_PAGE_TABLE, snapshot_id)
             if snapshot_id in stored_space.snapshots:  # the leaves of a snapshot never change
-                page_table, _ = pack_table(image.leaves, self.id_of)
+                page_table, _ = pack_table(image.leaves, self._get_or_assign_leaf_id)
             else:
-                page_table = self._set_leaves(table_id, image.leaves)
+                page_table = self._set_leaves(page_table_id, image.leaves)
             self._put(SNAPSHOT, U64_PAIR.pack(uid, snapshot_id), encode(SnapshotRow(image.meta, page_table)))
         for snapshot_id in stored_space.snapshots.keys() - planned_space.snapshots.keys():
             self._delete_page_table(SNAPSHOT, U64_PAIR.pack(uid, snapshot_id), (uid, SNAPSHOT_PAGE_TABLE, snapshot_id))
@@ -178,14 +179,15 @@ class CheckpointPlan:
         self._delete_chunks(uid, chunks[: len(chunks) - len(live_chunks)])
 
         columns = window.columns
-        start_lvc = window.rows_from_lvc
+        start_lvc = window.rows_from_lvc  # the first record in `columns`, which may omit those already stored
         stop_lvc = window.first_lvc + window.count
         if live_chunks:
             last_chunk_lvc, last_chunk_count = live_chunks[-1]
             overlap_count = last_chunk_lvc + last_chunk_count - start_lvc
             if overlap_count > 0:  # the image contains the entire window, because the space was packed in between
-                image_count = stop_lvc - start_lvc
-                columns = tuple(column[overlap_count * (len(column) // image_count) :] for column in columns)
+                image_record_count = stop_lvc - start_lvc
+                # A column has one fixed-size value per record, so the quotient is the size of a value.
+                columns = tuple(column[overlap_count * (len(column) // image_record_count) :] for column in columns)
                 start_lvc += overlap_count
 
         if len(live_chunks) >= CHUNKS_MAX:
@@ -207,7 +209,7 @@ class CheckpointPlan:
             self.rows[WINDOW].append((U64_PAIR.pack(uid, chunk_lvc), None))
 
     def _delete_space(self, uid: int, stored_space: StoredSpace) -> None:
-        """Deletes all rows of a space except that in SPACE."""
+        """Deletes all rows of a space except its row in the table SPACE."""
         self.spaces[uid] = None
         self._release_leaves((uid, LIVE_PAGE_TABLE, 0))
         for snapshot_id in stored_space.snapshots:
@@ -218,7 +220,7 @@ class CheckpointPlan:
 
     # ------------------------------------------------------------ leaves
 
-    def id_of(self, leaf: Leaf) -> int:
+    def _get_or_assign_leaf_id(self, leaf: Leaf) -> int:
         """Returns the id under which a leaf is stored, assigning a new one if necessary.
 
         With `replace`, all leaves get new ids. Their `stored_id` changes only after the commit, because the old state
@@ -234,11 +236,11 @@ class CheckpointPlan:
         leaf_id, _ = id_and_leaf
         return leaf_id
 
-    def _set_leaves(self, table_id: PageTableId, leaves: Leaves) -> bytes:
+    def _set_leaves(self, page_table_id: PageTableId, leaves: Leaves) -> bytes:
         """Records that a page table now consists of these leaves, and returns its stored form."""
-        page_table, ids = pack_table(leaves, self.id_of)
-        added_ids, removed_ids = diff_leaf_ids(self.row_index.leaf_ids_by_page_table.get(table_id, b""), ids)
-        self.leaf_ids_by_page_table[table_id] = ids
+        page_table, ids = pack_table(leaves, self._get_or_assign_leaf_id)
+        added_ids, removed_ids = diff_leaf_ids(self.row_index.leaf_ids_by_page_table.get(page_table_id, b""), ids)
+        self.leaf_ids_by_page_table[page_table_id] = ids
         changes = self.ref_changes
         for leaf_id in added_ids:
             changes[leaf_id] = changes.get(leaf_id, 0) + 1
@@ -246,14 +248,14 @@ class CheckpointPlan:
             changes[leaf_id] = changes.get(leaf_id, 0) - 1
         return page_table
 
-    def _delete_page_table(self, table: str, key: bytes, table_id: PageTableId) -> None:
+    def _delete_page_table(self, table: str, key: bytes, page_table_id: PageTableId) -> None:
         """Deletes the row that stores a page table, and releases its leaves."""
         self.rows[table].append((key, None))
-        self._release_leaves(table_id)
+        self._release_leaves(page_table_id)
 
-    def _release_leaves(self, table_id: PageTableId) -> None:
-        self.leaf_ids_by_page_table[table_id] = None
-        for leaf_id in unpack_leaf_ids(self.row_index.leaf_ids_by_page_table[table_id]):
+    def _release_leaves(self, page_table_id: PageTableId) -> None:
+        self.leaf_ids_by_page_table[page_table_id] = None
+        for leaf_id in unpack_leaf_ids(self.row_index.leaf_ids_by_page_table[page_table_id]):
             self.ref_changes[leaf_id] = self.ref_changes.get(leaf_id, 0) - 1
 
     def _put(self, table: str, key: bytes, value: bytes) -> None:
@@ -322,11 +324,11 @@ class CheckpointPlan:
                 row_index.leaf_refs[leaf_id] = ref_count
             else:
                 row_index.leaf_refs.pop(leaf_id, None)
-        for table_id, ids in self.leaf_ids_by_page_table.items():
+        for page_table_id, ids in self.leaf_ids_by_page_table.items():
             if ids is None:
-                row_index.leaf_ids_by_page_table.pop(table_id, None)
+                row_index.leaf_ids_by_page_table.pop(page_table_id, None)
             else:
-                row_index.leaf_ids_by_page_table[table_id] = ids
+                row_index.leaf_ids_by_page_table[page_table_id] = ids
         for uid, stored_space in self.spaces.items():
             if stored_space is None:
                 row_index.spaces.pop(uid, None)

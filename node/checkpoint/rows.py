@@ -27,6 +27,7 @@ from lastgood_server.wal.checks import Corrupt, invariant
 CHECKPOINT_VERSION: Final = 1
 HEAP_VERSION: Final = 1  # stored in the checkpoint, because a heap file has no header
 
+# These are the names of the LMDB tables.
 STATE: Final = "state"
 LEAF: Final = "leaf"
 SPACE: Final = "space"
@@ -34,19 +35,21 @@ SNAPSHOT: Final = "snapshot"
 RETAINED: Final = "held"  # the page tables that undo records retain
 WINDOW: Final = "window"
 TABLES: Final = (STATE, LEAF, SPACE, SNAPSHOT, RETAINED, WINDOW, *(table.name for table in REPLICATED_TABLES))
-# Checkpoints from older releases lack these tables.
+# These tables were added after feature level 1, so older checkpoints lack them.
 OPTIONAL_TABLES: Final = frozenset(table.name for table in REPLICATED_TABLES if table.level > 1)
 
 HEADER_KEY: Final = b"head"
 U64: Final = Layout(">Q")
 U64_PAIR: Final = Layout(">QQ")
 CRC: Final = Layout(">I")
-LEAF_HEADER: Final = Layout(">BBHI")  # page_shift codec pages block_bytes
+LEAF_HEADER: Final = Layout(">BBHI")  # log2 of the page size, codec, present pages, size of the encoded block
 invariant(LEAF_HEADER.size == 8, "LEAF_HEADER must match docs/internals/format.md", size=LEAF_HEADER.size)
+# These are the codecs of a leaf's block.
 RAW_BLOCK: Final = 0
 LZ4_BLOCK: Final = 1
 
 _LEAF_ID: Final = Layout("<Q")
+_LEAF_NUMBER_BYTES: Final = 4
 SMALL_TABLE_LEAVES: Final = 64  # up to this number of leaves, plain Python is faster than NumPy
 
 
@@ -142,7 +145,8 @@ def _crc_residue(checksum: int) -> int:
 
 
 _get_checksum: Final = itemgetter(slice(-CRC.size, None))
-# The CRC is linear: each byte contributes its own term. The first byte's term includes the constant.
+# A residue is the XOR of one table entry per checksum byte. The residue of 0 must count only once, so it is removed
+# from all tables but the first.
 _RESIDUE_TABLES: Final = [
     np.array([_crc_residue(byte << shift) ^ (_crc_residue(0) if shift < 24 else 0) for byte in range(256)], np.uint32)
     for shift in (24, 16, 8, 0)
@@ -152,7 +156,7 @@ _RESIDUE_TABLES: Final = [
 # ---------------------------------------------------------------- page tables and leaves
 
 
-def pack_table(leaves: Leaves, id_of: Callable[[Leaf], int]) -> tuple[bytes, bytes]:
+def pack_table(leaves: Leaves, leaf_id_of: Callable[[Leaf], int]) -> tuple[bytes, bytes]:
     """Returns an encoded page table, and its leaf ids separately.
 
     The encoding is the leaf numbers (u32) followed by the leaf ids (u64), both little-endian.
@@ -160,17 +164,17 @@ def pack_table(leaves: Leaves, id_of: Callable[[Leaf], int]) -> tuple[bytes, byt
     count = len(leaves)
     if count <= SMALL_TABLE_LEAVES:
         leaf_numbers = struct.pack(f"<{count}I", *leaves)
-        ids = struct.pack(f"<{count}Q", *map(id_of, leaves.values()))
+        ids = struct.pack(f"<{count}Q", *map(leaf_id_of, leaves.values()))
     else:
         leaf_numbers = np.fromiter(leaves.keys(), np.dtype("<u4"), count).tobytes()
-        ids = np.fromiter(map(id_of, leaves.values()), np.dtype("<u8"), count).tobytes()
+        ids = np.fromiter(map(leaf_id_of, leaves.values()), np.dtype("<u8"), count).tobytes()
     return leaf_numbers + ids, ids
 
 
 def unpack_table(raw: bytes) -> tuple[list[int], bytes]:
     """Returns the leaf numbers of an encoded page table, and its leaf ids, which stay encoded."""
-    count = len(raw) // 12  # each leaf has a 4-byte number and an 8-byte id
-    return np.frombuffer(raw, "<u4", count).tolist(), bytes(raw[4 * count :])
+    count = len(raw) // (_LEAF_NUMBER_BYTES + _LEAF_ID.size)
+    return np.frombuffer(raw, "<u4", count).tolist(), bytes(raw[_LEAF_NUMBER_BYTES * count :])
 
 
 def unpack_leaf_ids(ids: bytes) -> list[int]:
@@ -184,7 +188,7 @@ def diff_leaf_ids(old: bytes, new: bytes) -> tuple[list[int], list[int]]:
         return [], []
     if not old:
         return unpack_leaf_ids(new), []
-    if len(new) <= 8 * SMALL_TABLE_LEAVES and len(old) <= 8 * SMALL_TABLE_LEAVES:
+    if len(new) <= _LEAF_ID.size * SMALL_TABLE_LEAVES and len(old) <= _LEAF_ID.size * SMALL_TABLE_LEAVES:
         old_ids = set(unpack_leaf_ids(old))
         new_ids = set(unpack_leaf_ids(new))
         return list(new_ids - old_ids), list(old_ids - new_ids)

@@ -84,7 +84,7 @@ def heap_steps(heaps: HeapSet, report: ScrubReport) -> Steps:
     """Verifies every page that has a digest, in file order. The heap itself reports corrupt pages."""
     for heap in list(heaps.heaps.values()):
         pages_per_step = max(1, STEP_BYTES // heap.page_size)
-        start = 1
+        start = 1  # slot 0 is the absent page
         while start < heap.slots:
             stop = min(start + SLOTS_PER_SCAN, heap.slots)
             used_slots = np.flatnonzero(heap.refs[start:stop]) + start
@@ -110,16 +110,17 @@ def _heap_step(heap: Heap, slots: U32Array, report: ScrubReport) -> ScrubStep:
     def finish(suspect_slots: list[int]) -> None:
         report.pages += len(slots)
         report.page_bytes += len(slots) * heap.page_size
+        # A slot that fails this second read is marked as corrupt.
         report.pages_rotten += sum(not heap.reverify_slot(slot) for slot in suspect_slots)
         release_slots()
 
-    return ScrubStep(partial(_find_corrupt_slots, heap, slots), finish, release_slots)
+    return ScrubStep(partial(_find_suspect_slots, heap, slots), finish, release_slots)
 
 
-def _find_corrupt_slots(heap: Heap, slots: U32Array) -> list[int]:
+def _find_suspect_slots(heap: Heap, slots: U32Array) -> list[int]:
     """Returns slots whose stored bytes don't match their digest."""
-    corrupt_slots: list[int] = slots[~verify_slots(heap, slots)].tolist()
-    return corrupt_slots
+    suspect_slots: list[int] = slots[~verify_slots(heap, slots)].tolist()
+    return suspect_slots
 
 
 # ---------------------------------------------------------------- journal
@@ -262,7 +263,7 @@ def row_steps(checkpointer: Checkpointer, report: ScrubReport, on_corrupt: Calla
     for table in TABLES:
         key: bytes | None = None
         while True:
-            while not checkpointer.begin_read():
+            while not checkpointer.begin_read():  # locks the store, unless a checkpoint is running
                 yield None
             yield ScrubStep(partial(_verify_row_batch, checkpointer, table, key), finish, checkpointer.end_read)
             if not finished_batches:  # the step was cancelled
@@ -277,9 +278,8 @@ def row_steps(checkpointer: Checkpointer, report: ScrubReport, on_corrupt: Calla
             if batch.last_key is None:
                 break
             key = batch.last_key
-    if (
-        row_index is checkpointer.storage.row_index
-    ):  # a snapshot transfer or a rewrite of the file replaces the row index
+    # A snapshot transfer or a rewrite of the file may have replaced the row index.
+    if row_index is checkpointer.storage.row_index:
         # A leaf that was in the row index both before and after the pass must have a row.
         for leaf_id in sorted((initial_leaf_ids & row_index.leaf_refs.keys()) - seen_leaf_ids):
             error = Corrupt(f"{store.path}#{LEAF}/{leaf_id}", 0, "a leaf", "no such row")

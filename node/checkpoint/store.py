@@ -20,12 +20,13 @@ import lmdb
 from lastgood_server.wal.checks import Corrupt, FailStop
 from lastgood_server.wal.disk import RealDisk, extend_file, is_disk_full
 
-MAP_BYTES: Final = 64 << 20
-MAP_GROWTH: Final = 2
+INITIAL_MAP_BYTES: Final = 64 << 20
+MAP_GROWTH_FACTOR: Final = 2
 TABLES_MAX: Final = 32
-# These estimate the disk space for a commit. Values are counted twice, because pages may be half empty.
+# These estimate the disk space for a commit.
+VALUE_SIZE_FACTOR: Final = 2  # pages may be half empty
 TREE_PAGES: Final = 16  # per table: new branch pages of the B-tree, and new pages of the free list
-ROW_OVERHEAD_BYTES: Final = 256  # per row: the node header and the key
+ROW_OVERHEAD_BYTES: Final = 256  # per row: LMDB's header and the key
 
 Row = tuple[bytes, bytes | None]  # key, value; None deletes the key
 
@@ -51,7 +52,7 @@ class CheckpointBackend(Protocol):
     @property
     def used_bytes(self) -> int: ...
 
-    def write(self, writer: ChangeSource) -> None: ...
+    def write(self, get_changes: ChangeSource) -> None: ...
 
     def get(self, table: str, key: bytes) -> bytes | None: ...
 
@@ -59,7 +60,7 @@ class CheckpointBackend(Protocol):
 
     def rows_after(self, table: str, key: bytes | None, bytes_max: int) -> list[tuple[bytes, bytes]]: ...
 
-    def rewrite_file(self, writer: ChangeSource) -> None: ...
+    def rewrite_file(self, get_changes: ChangeSource) -> None: ...
 
     def close(self) -> None: ...
 
@@ -76,7 +77,7 @@ class CheckpointStore:
         directory: str,
         tables: Iterable[str],
         *,
-        map_bytes: int = MAP_BYTES,
+        map_bytes: int = INITIAL_MAP_BYTES,
         readonly: bool = False,
         optional_tables: frozenset[str] = frozenset(),
         fault: Callable[[str], None] = no_fault,
@@ -150,23 +151,23 @@ class CheckpointStore:
         """Bytes from the start of the file to its last used page."""
         return int(self._env.info()["last_pgno"] + 1) * self._page_bytes
 
-    def write(self, writer: ChangeSource) -> None:
-        """Commits the changes from `writer` atomically and durably. Raises CheckpointDiskFull or FailStop."""
+    def write(self, get_changes: ChangeSource) -> None:
+        """Commits the changes from `get_changes` atomically and durably. Raises CheckpointDiskFull or FailStop."""
         while True:
             try:
                 with _Transaction(self._env) as txn:
                     new_bytes = 0
                     touched_pages = 0
-                    for table, rows in writer():
+                    for table, rows in get_changes():
                         table_bytes, table_pages = self._write_rows(txn, table, rows)
                         new_bytes += table_bytes
                         touched_pages += table_pages
                         self._fault(f"written {table}")
                     copied_bytes = min(touched_pages * self._page_bytes, self.used_bytes)  # LMDB copies on write
-                    self._reserve(new_bytes + copied_bytes)
+                    self._preallocate(new_bytes + copied_bytes)
                     self._fault("before commit")
             except lmdb.MapFullError:
-                self._env.set_mapsize(self.map_bytes * MAP_GROWTH)
+                self._env.set_mapsize(self.map_bytes * MAP_GROWTH_FACTOR)
             except (lmdb.DiskError, lmdb.Error, OSError) as error:
                 if is_disk_full(error):
                     raise CheckpointDiskFull(str(error)) from error
@@ -190,10 +191,10 @@ class CheckpointStore:
                 txn.delete(key, db=handle)
             else:
                 txn.put(key, value, db=handle)
-                new_bytes += 2 * len(value)
+                new_bytes += VALUE_SIZE_FACTOR * len(value)
         return new_bytes, touched_pages
 
-    def _reserve(self, nbytes: int) -> None:
+    def _preallocate(self, nbytes: int) -> None:
         """Preallocates disk space for the commit, because LMDB reports both a full and a failing disk as EIO."""
         fd = os.open(self.path, os.O_RDWR | os.O_CLOEXEC)
         try:
@@ -233,6 +234,7 @@ class CheckpointStore:
         nbytes = 0
         with self._read_transaction(table) as txn:
             cursor = txn.cursor(db=self._tables[table])
+            # Appending a zero byte gives the smallest key that sorts after `key`.
             has_row = cursor.first() if key is None else cursor.set_range(key + b"\0")
             while has_row and nbytes < bytes_max:
                 row_key = bytes(cursor.key())
@@ -242,8 +244,8 @@ class CheckpointStore:
                 has_row = cursor.next()
         return rows
 
-    def rewrite_file(self, writer: ChangeSource) -> None:
-        """Writes the rows from `writer` to a new file, which atomically replaces the old one.
+    def rewrite_file(self, get_changes: ChangeSource) -> None:
+        """Writes the rows from `get_changes` to a new file, which atomically replaces the old one.
 
         No rows are read from the old file, so it may be corrupt. Raises CheckpointDiskFull or FailStop.
         """
@@ -254,7 +256,7 @@ class CheckpointStore:
         map_bytes = self.map_bytes
         new_store = CheckpointStore(temp_directory, tables, map_bytes=map_bytes)
         try:
-            new_store.write(writer)
+            new_store.write(get_changes)
         finally:
             new_store.close()
         self._fault("written anew")

@@ -61,10 +61,13 @@ from lastgood_server.wal.frame import FRAME_HEADER_BYTES, LogKind, SegmentHeader
 from lastgood_server.wal.segments import SUFFIX, SegmentScan, TornTail, require_full_length
 from lastgood_server.wal.undo_log import UndoConfig, UndoLog
 
+HEADER_READ_BYTES = 4096
+LEAVES_PER_PROGRESS_CALL = 256
+
 
 @dataclass
 class VerifyReport(ScrubReport):
-    """The result of an offline check. The data is intact if there are no errors; a torn journal tail is not one."""
+    """The result of an offline check. The data is intact if `damages` is empty, even with a torn tail."""
 
     checkpoint_index: int = 0
     torn: TornTail | None = None  # an incomplete write at the end of the journal
@@ -118,10 +121,10 @@ class _Verifier:
         if header is None:
             return
         self.report.checkpoint_index = header.index
-        self.report.rows += 1
+        self.report.rows += 1  # the header
         for key, value in self._intact_rows(LEAF):
             self._run_check(self._verify_leaf, store.path, key, value)
-            if self._progress is not None and self.report.leaves % 256 == 0:
+            if self._progress is not None and self.report.leaves % LEAVES_PER_PROGRESS_CALL == 0:
                 self._progress(self.report)
         for table, check in (
             (SPACE, self._verify_space),
@@ -231,7 +234,7 @@ class _Verifier:
     def _verify_snapshot(self, path: str, key: bytes, value: memoryview) -> None:
         row: SnapshotRow = decode(value, SnapshotRow, path)
         self.report.snapshots += 1
-        leaf_digests = self._verify_page_table(path, row.leaves, None)
+        leaf_digests = self._verify_page_table(path, row.leaves, page_size=None)
         uid, _ = U64_PAIR.unpack(key)
         if row.meta.root is None:
             return
@@ -261,7 +264,7 @@ class _Verifier:
         return row.meta.page_size
 
     def _verify_retained_leaves(self, path: str, _key: bytes, value: memoryview) -> None:
-        self._verify_page_table(path, bytes(value), None)
+        self._verify_page_table(path, bytes(value), page_size=None)
 
     # ------------------------------------------------------------ undo log
 
@@ -287,9 +290,6 @@ class _Verifier:
             if step is not None:
                 step.finish(step.read_data())
         log.close()
-
-
-HEADER_READ_BYTES = 4096
 
 
 def inspect_journal(disk: Disk, directory: str) -> VerifyReport:
@@ -341,7 +341,7 @@ def _verify_segment(
             report.journal_bytes += FRAME_HEADER_BYTES + len(frame.payload)
         if is_last:
             try:
-                report.torn = scan.check_end()
+                report.torn = scan.find_torn_tail()
                 return
             except Corrupt as error:
                 report.damages.append(error)

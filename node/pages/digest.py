@@ -17,7 +17,7 @@ Buffer = bytes | bytearray | memoryview
 
 DIGEST_BYTES: Final = 16
 LEAF_PAGES: Final = 256
-CHUNK_BYTES: Final = 1024  # the size of a BLAKE3 chunk
+BLAKE3_CHUNK_BYTES: Final = 1024
 CHUNKED_UPDATE_BYTES_MAX: Final = 8 << 10
 _ROOT_HEADER: Final = Layout(">QQ")  # page_size, size
 _ROOT_LEAF: Final = Layout(">Q16s")  # leaf_no, leaf digest
@@ -33,9 +33,9 @@ def _digest(initial_hasher: blake3, parts: Iterable[Buffer]) -> bytes:
     for part in parts:
         # Small inputs are passed one chunk at a time. Given several, BLAKE3 releases the GIL, and reacquiring it takes
         # far longer than hashing. It also uses AVX-512, which slows down all code on a Skylake CPU by a third.
-        if 2 * CHUNK_BYTES <= len(part) <= CHUNKED_UPDATE_BYTES_MAX:
-            for offset in range(0, len(part), CHUNK_BYTES):
-                hasher.update(part[offset : offset + CHUNK_BYTES])
+        if 2 * BLAKE3_CHUNK_BYTES <= len(part) <= CHUNKED_UPDATE_BYTES_MAX:
+            for offset in range(0, len(part), BLAKE3_CHUNK_BYTES):
+                hasher.update(part[offset : offset + BLAKE3_CHUNK_BYTES])
         else:
             hasher.update(part)
     return hasher.digest(length=DIGEST_BYTES)

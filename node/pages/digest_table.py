@@ -15,7 +15,8 @@ from blake3 import blake3
 
 from lastgood_server.node.pages.digest import DIGEST_BYTES
 
-ROW_BYTES: Final = 8 + DIGEST_BYTES  # uid u64 (big-endian), digest
+UID_BYTES: Final = 8
+ROW_BYTES: Final = UID_BYTES + DIGEST_BYTES  # uid u64 (big-endian), digest
 U8 = npt.NDArray[np.uint8]
 U64 = npt.NDArray[np.uint64]
 
@@ -30,7 +31,7 @@ class DigestTable:
 
     def copy(self) -> DigestTable:
         """Returns an independent copy."""
-        return DigestTable(self._uids, self._rows[:, 8:].tobytes())
+        return DigestTable(self._uids, self._rows[:, UID_BYTES:].tobytes())
 
     def __len__(self) -> int:
         return len(self._uids)
@@ -61,6 +62,6 @@ class DigestTable:
 
 def _build_rows(uids: U64, digests: bytes) -> U8:
     rows = np.empty((len(uids), ROW_BYTES), np.uint8)
-    rows[:, :8] = uids.astype(">u8").view(np.uint8).reshape(-1, 8)
-    rows[:, 8:] = np.frombuffer(digests, np.uint8).reshape(-1, DIGEST_BYTES)
+    rows[:, :UID_BYTES] = uids.astype(">u8").view(np.uint8).reshape(-1, UID_BYTES)
+    rows[:, UID_BYTES:] = np.frombuffer(digests, np.uint8).reshape(-1, DIGEST_BYTES)
     return rows

@@ -19,6 +19,7 @@ from lastgood_server.tools.cli.client import Client, client_options
 
 _VALUE_BYTES: Final = 256
 _PAGE_BYTES: Final = 4096
+_WORKER_PAGE_STRIDE: Final = 31  # makes the workers start on different pages
 _WRITES_IN_FLIGHT: Final = (1, 16, 64, 256)
 
 
@@ -68,7 +69,7 @@ def bench(client: Client, seconds: float, only: str | None, pages: int) -> None:
 
 def _print_json_metric(client: Client, name: str, value: float, unit: str) -> None:
     if client.out.as_json:
-        client.out.line({"name": name, "value": value, "unit": unit}, "")
+        client.out.line({"name": name, "value": value, "unit": unit}, text="")
 
 
 async def timed(
@@ -130,7 +131,9 @@ async def _measure_writes(client: Client, store: lastgood.Store, seconds: float,
             calls_per_s, latencies_s = await timed(
                 seconds,
                 in_flight,
-                lambda worker, call_number: space.write((worker * 31 + call_number) % 1024 * _PAGE_BYTES, value),
+                lambda worker, call_number: space.write(
+                    (worker * _WORKER_PAGE_STRIDE + call_number) % 1024 * _PAGE_BYTES, value
+                ),
             )
             description = f"writes of {_VALUE_BYTES} B, {in_flight} in flight"
             _print_result(
@@ -163,7 +166,8 @@ async def _measure_snapshots(client: Client, store: lastgood.Store, seconds: flo
         await space.snapshot()
 
         async def write_and_snapshot(worker: int, call_number: int) -> None:
-            space.write((worker * 31 + call_number) % 256 * _PAGE_BYTES, os.urandom(8))
+            # The write is not awaited, so that it is pipelined with the snapshot.
+            space.write((worker * _WORKER_PAGE_STRIDE + call_number) % 256 * _PAGE_BYTES, os.urandom(8))
             await space.snapshot(kind="incremental")
 
         calls_per_s, latencies_s = await timed(seconds, 64, write_and_snapshot)

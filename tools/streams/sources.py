@@ -1,4 +1,7 @@
-"""Reads streams from files, pipes and clusters. `tools/backups/parts.py` reads them from object storage."""
+"""Reads streams (serialized snapshots or deltas) from files, pipes and clusters.
+
+`tools/backups/parts.py` reads them from object storage.
+"""
 
 from __future__ import annotations
 
@@ -47,7 +50,7 @@ class StreamSource(Protocol):
     @property
     def header(self) -> StreamHeader: ...
     @property
-    def identity(self) -> bytes: ...
+    def identity(self) -> bytes: ...  # a digest that identifies the stream, so that a transfer can be resumed
     @property
     def total_frames(self) -> int: ...
     @property
@@ -141,14 +144,14 @@ def _read_frame(
 ) -> StreamHeader | PageFrame | EndFrame:
     """Reads the next frame with blocking I/O. If the file is seekable, page frames before `first_frame` are skipped."""
     while True:
-        raw = file.read(FRAME.size)
-        if not raw:
+        raw_header = file.read(FRAME.size)
+        if not raw_header:
             raise TruncatedStream("the stream is truncated: its end marker is missing")
-        frame = decode_stream_frame_header(raw)
-        byte_counter.nbytes += len(raw)
+        frame = decode_stream_frame_header(raw_header)
+        byte_counter.nbytes += len(raw_header)
         if frame.kind == PAGES_FRAME and frame.number < first_frame and file.seekable():
             file.seek(frame.body_bytes, os.SEEK_CUR)
             continue
         body = file.read(frame.body_bytes)
         byte_counter.nbytes += len(body)
-        return decoder.take(frame, body)
+        return decoder.take(frame, body)  # verifies and decodes the frame

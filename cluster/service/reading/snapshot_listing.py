@@ -73,6 +73,7 @@ class SnapshotListings:
                 self._machine, unhashed, lambda hashed: done(SnapshotPage(_merge(rows, hashed), cursor))
             )
 
+        # `done` receives either the page from `read`, or an error response from the barrier.
         chunk: SnapshotPage = await await_result_or_raise(
             lambda done: self._barrier.run(consistency, partial(read, done), done)
         )
@@ -81,15 +82,16 @@ class SnapshotListings:
     def _scan(self, args: ListAllSnapshots, cursor: str | None, limit: int) -> tuple[list[ListedSnapshot], str | None]:
         """Returns the next matching snapshots and the new cursor, which is None at the end. It always advances."""
         reader = self._machine.snapshot_reader
-        position = cursor_position(cursor or "")
+        # The cursor "NAME/ID" sorts as (name, -id). "NAME" sorts as (name, 0), after all snapshots of that space.
+        cursor_sort_key = cursor_position(cursor or "")
         deadline_s = self._now() + CHUNK_TIME_LIMIT_S
-        start_name, _ = position
+        start_name, _ = cursor_sort_key
         names = reader.names_from(start_name, args.prefix, CHUNK_SPACES_MAX + 1)
         rows: list[ListedSnapshot] = []
         for name in names[:CHUNK_SPACES_MAX]:
-            if cursor_position(name) == position:
+            if cursor_position(name) == cursor_sort_key:
                 continue  # the previous chunk completed this space
-            for info, root in reader.matching(name, partial(_matches, args, position, name)):
+            for info, root in reader.matching(name, partial(_matches, args, cursor_sort_key, name)):
                 if len(rows) == limit:
                     return rows, cursor
                 rows.append(ListedSnapshot(info, root))
@@ -106,8 +108,8 @@ def matches_filters(args: ListAllSnapshots | ListSnapshots, info: SnapshotInfo) 
     return has_label and args.kind in (None, info.kind)
 
 
-def _matches(args: ListAllSnapshots, position: tuple[str, int], name: str, info: SnapshotInfo) -> bool:
-    is_after_cursor = (name, -info.id) > position  # the snapshots of a space are listed newest first
+def _matches(args: ListAllSnapshots, cursor_sort_key: tuple[str, int], name: str, info: SnapshotInfo) -> bool:
+    is_after_cursor = (name, -info.id) > cursor_sort_key  # the snapshots of a space are listed newest first
     return matches_filters(args, info) and is_after_cursor
 
 

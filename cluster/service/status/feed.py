@@ -37,7 +37,7 @@ def event_body(event: AnyEvent) -> dict[str, Any]:
     }
 
 
-class EventLines:
+class EventLineCache:
     """Caches the text of the newest events, so that each is formatted only once for all streams."""
 
     def __init__(self) -> None:
@@ -62,6 +62,7 @@ class EventFeed:
     def __init__(self, *, node_id: str, wall_ms: Callable[[], int]) -> None:
         self._node_id = node_id
         self.wall_ms = wall_ms
+        # These two dicts are ordered sets.
         self._waiting_readers: dict[asyncio.Future[None], None] = {}
         self._readers_to_wake: OrderedDict[asyncio.Future[None], None] = OrderedDict()
         self._wake_timer: asyncio.TimerHandle | None = None

@@ -23,6 +23,7 @@ def measured(metrics: Metrics, op: str, reply: Reply, *, is_leader: bool) -> Rep
         seconds = perf_counter() - started_s
         ok = response.status < 400
         is_server_error = response.status >= 500
+        # A replayed response is the stored outcome of an earlier attempt.
         if not response.replayed and (is_leader or is_server_error):
             if op in SNAPSHOTS:
                 metrics.record_snapshot_latency(seconds, ok=ok)

@@ -24,7 +24,7 @@ from lastgood_server.tools.local import (
     free_ports,
 )
 from lastgood_server.tools.localfiles import BadClusterFile, last_endpoints, read_cluster, record_last_cluster
-from lastgood_server.tools.probe import cluster_view, usable
+from lastgood_server.tools.probe import cluster_view, is_ready_or_installing
 
 DUMMY = (sys.executable, str(Path(__file__).with_name("dummy_node.py")))
 HOLD = """
@@ -310,4 +310,4 @@ def test_a_damaged_cluster_file_is_refused(tmp_path):
     ],
 )
 def test_ready_or_installing_node_is_usable(checks, expected):
-    assert usable(checks) is expected
+    assert is_ready_or_installing(checks) is expected

@@ -190,12 +190,12 @@ def test_only_retained_records_are_live_after_recovery():
     log.sync()
     again = open_log(disk)
     again.truncate_to(log.tail)
-    again.retain(positions[0], 968)
+    again.mark_live(positions[0], 968)
     assert again.dead_segments() == [2, 3]
     again.drop(again.dead_segments())
     assert again.read(positions[0]) == b"x" * 968
     with pytest.raises(Corrupt):
-        again.retain(99 << 32, 10)
+        again.mark_live(99 << 32, 10)
 
 
 def test_failed_sync_is_never_retried():
@@ -269,12 +269,12 @@ def test_cursor_reads_dead_records_and_retains_their_segments():
     follower = log.open_cursor(positions[20])
     for position, (_, record) in zip(positions, made, strict=True):
         log.release(position, len(record))
-    log.drop(log.filter_unreferenced(log.dead_segments()))
+    log.drop(log.select_unreferenced(log.dead_segments()))
     assert followed(log, follower.position) == made[20:] and len(followed(log, 0)) < 40
     assert log.bytes_since(positions[20]) >= sum(len(record) for _, record in made[20:])
-    assert log.dead_segments() and not log.filter_unreferenced(log.dead_segments())
+    assert log.dead_segments() and not log.select_unreferenced(log.dead_segments())
     del follower
-    assert log.filter_unreferenced(log.dead_segments()) == set(log.dead_segments()) and not log.has_cursors
+    assert log.select_unreferenced(log.dead_segments()) == set(log.dead_segments()) and not log.has_cursors
 
 
 def test_extent_returns_records_before_corrupt_frame_and_then_raises():

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from lastgood_server.cluster.service.status.feed import READERS_PER_TICK, EventFeed, EventLines
+from lastgood_server.cluster.service.status.feed import READERS_PER_TICK, EventFeed, EventLineCache
 from lastgood_server.node.log.results import EventRecord
 
 READERS = 3 * READERS_PER_TICK + 1
@@ -39,7 +39,7 @@ async def test_close_wakes_all_readers() -> None:
 
 
 def test_an_event_is_rendered_once_for_all_streams() -> None:
-    lines = EventLines()
+    lines = EventLineCache()
     event, other = (EventRecord(7, 9, "space.created", space, 0, {}) for space in ("a", "b"))
     assert lines.line(event) is lines.line(event)
     assert b'"space":"b"' in lines.line(other)

@@ -100,11 +100,11 @@ async def test_repository_recovers_from_a_crash_at_any_request() -> None:
 async def test_base_of_a_backup_in_progress_is_not_pruned() -> None:
     kept = await filled(3)
     repository = Repository(Memory(kept, random.Random(1)))
-    assert await repository.begin(intent(3, 1))
+    assert await repository.try_announce(intent(3, 1))
     await store(repository, backup(4, None))
     assert await repository.prune(SPACE, LAST, NOW) == [identity(2)]
     assert {one.snapshot for one in await intact(kept)} == {0, 1, 4}
-    assert await repository.marked_ids("a") == set()
+    assert await repository.ids_marked_for_deletion("a") == set()
     # Nobody went on with it for a week.
     gone = await repository.prune(SPACE, LAST, NOW + ABANDONED_AFTER + timedelta(hours=1))
     assert gone == [identity(1), identity(0)]
@@ -155,7 +155,7 @@ async def test_backup_that_is_pruned_while_in_progress_is_not_committed() -> Non
     repository = Repository(Memory(kept, random.Random(1)))
     one = backup(2, 1)
     first, second = f"{one.prefix}part-00000000", f"{one.prefix}part-00000001"
-    assert await repository.begin(intent(2, 1))
+    assert await repository.try_announce(intent(2, 1))
     await repository.objects.put(first, b"x")
     assert await repository.prune(SPACE, RetentionRules(), NOW + ABANDONED_AFTER + timedelta(days=1)) == []
     assert set(kept) == before
@@ -195,7 +195,7 @@ async def test_refreshed_intent_does_not_expire() -> None:
     kept: dict[str, bytes] = {}
     repository = Repository(Memory(kept, random.Random(1)))
     days = iter(range(1000))
-    assert await repository.begin(intent(0, None))
+    assert await repository.try_announce(intent(0, None))
     async with keep_intent_alive(repository, intent(0, None), lambda: NOW + timedelta(days=next(days)), every_s=0):
         while parse_utc_time((await repository.intents("a"))[0].begun) < NOW + 2 * ABANDONED_AFTER:
             pass
@@ -234,7 +234,7 @@ async def test_deletion_mark_survives_a_concurrent_deletion(ends_first: bool) ->
     deleting, beginning = Halting(kept, "delete spaces/"), Halting(kept, "find doomed/")
     gone = asyncio.ensure_future(Repository(deleting).prune(SPACE, LAST, NOW))
     await deleting.reached.wait()
-    begun = asyncio.ensure_future(Repository(beginning).begin(intent(2, 0)))
+    begun = asyncio.ensure_future(Repository(beginning).try_announce(intent(2, 0)))
     await beginning.reached.wait()
     if ends_first:
         deleting.may_go_on.set()
@@ -252,9 +252,9 @@ async def test_backup_cannot_begin_on_a_marked_or_missing_base() -> None:
     repository = Repository(Memory(kept, random.Random(1)))
     mark = DeletionMark(version=VERSION, id=identity(99), space="a", ids=[identity(0)], begun=rfc3339(NOW))
     await repository.objects.put(f"doomed/a/{mark.id}.json", append_document_checksum(msgspec.json.encode(mark)))
-    assert not await repository.begin(intent(3, 2))
-    assert not await repository.begin(intent(3, 77))
-    assert await repository.begin(intent(3, None))
+    assert not await repository.try_announce(intent(3, 2))
+    assert not await repository.try_announce(intent(3, 77))
+    assert await repository.try_announce(intent(3, None))
 
 
 async def test_foreign_and_corrupt_documents_are_reported() -> None:

@@ -12,10 +12,10 @@ from lastgood_server.tools.backups.documents import (
     VERSION,
     AmbiguousBackup,
     BackupNotFound,
+    BackupReference,
     Origin,
     Owner,
     Run,
-    SpaceInRun,
     append_document_checksum,
     new_id,
     runs_directory,
@@ -36,7 +36,7 @@ async def note(
     run = Run(
         version=VERSION, id=new_id(at(hour)), space=runs_directory(key or cluster, prefix, []), cluster=cluster,
         cluster_key=key, prefix=prefix, keep=(0,) * 5,
-        spaces={name: SpaceInRun(backup, 1, "") for name, backup in spaces.items()},
+        spaces={name: BackupReference(backup, 1, "") for name, backup in spaces.items()},
     )  # fmt: skip
     await repository.objects.put(f"runs/{run.space}/{run.id}.json", append_document_checksum(msgspec.json.encode(run)))
 

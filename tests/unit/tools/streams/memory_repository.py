@@ -147,10 +147,10 @@ async def intact(kept: dict[str, bytes]) -> list[Backup]:
 async def build(repository: Repository, number: int) -> None:
     """What `make` does with a repository."""
     backups = await repository.backups("a")
-    marked_ids = await repository.marked_ids("a")
-    base = next((one.snapshot for one in reversed(backups) if one.id not in marked_ids), None)
-    if not await repository.begin(intent(number, base)):
+    ids_marked_for_deletion = await repository.ids_marked_for_deletion("a")
+    base = next((one.snapshot for one in reversed(backups) if one.id not in ids_marked_for_deletion), None)
+    if not await repository.try_announce(intent(number, base)):
         await repository.remove_intent(intent(number, base))
         base = None
-        assert await repository.begin(intent(number, None))
+        assert await repository.try_announce(intent(number, None))
     await store(repository, backup(number, base))
