@@ -396,7 +396,7 @@ class UndoLog:
     # ------------------------------------------------------------------ recovery and accounting
 
     def truncate_to(self, tail: int) -> None:
-        """Deletes everything from `tail` on during recovery. Earlier records are dead until `retain` is called.
+        """Deletes everything from `tail` on during recovery. Earlier records are dead until `mark_live` is called.
 
         The next append starts a new segment, so that a stale frame cannot be mistaken for a new one.
         """
