@@ -77,7 +77,7 @@ def bulk_rows_needed(registry: Registry, operation: ops.LogOperation) -> int:
             return len(registry.bulk.snapshot_seqs_for_update(operation.update))
         case ops.RollbackSpacesOp():  # each target, its undo snapshot and the rollback to it, plus one fence
             return 3 * max(1, len(_target_snapshots(registry, operation))) + 1
-        case ops.ReplaceSpacesOp():
+        case ops.ReplaceSpacesOp():  # the undo snapshot and the replacement
             return 2
         case ops.RollbackKvOp() | ops.UndoKvOp():  # a fence for the old and the new spaces of each route
             route_rows = registry.kv.below(ROUTE_KEY_PREFIX)

@@ -2,6 +2,9 @@
 
 A *packed* space is held as compact bytes instead of objects, and unpacking it is slow (node/state/space_cache.py).
 `space.gone` describes the deletion of a space, and is None while the space exists.
+
+To *pin* a state is to keep its pages unchanged while it is read. `resolved` returns a space with its pending bulk
+operations applied.
 """
 
 from __future__ import annotations

@@ -5,6 +5,8 @@ exceptions are `peek_live` and `pin_live` without `freeze`. They avoid freezing 
 only until the caller returns to the event loop.
 
 A *packed* space is held as compact bytes instead of objects, and unpacking it is slow (node/state/space_cache.py).
+
+A leaf of the page table maps 256 pages: `page >> 8` selects the leaf, and `page & 255` the page within it.
 """
 
 from __future__ import annotations

@@ -22,7 +22,7 @@ class Reader:
 
     registry: Registry
 
-    def _run_restartable(self, start_read: Callable[[Registry], Iterator[T | None]]) -> Iterator[T | None]:
+    def _retry_if_state_replaced(self, start_read: Callable[[Registry], Iterator[T | None]]) -> Iterator[T | None]:
         """Runs a long read, and restarts it whenever a snapshot transfer has replaced the registry.
 
         The undo records of the old registry no longer exist then, and would appear to be corrupt.

@@ -1,8 +1,9 @@
 """Queries of updates and of the spaces that they cover.
 
 A method whose name ends in `_slices` is a generator that yields None where other work may run, and finally its result.
-A bulk operation is recorded once for many spaces, and applied to each of them later. node/rollback/catch_up.py explains
-this, and the attributes `seen` and `taken` of a space.
+A bulk operation is recorded once for many spaces, and applied to each of them later. `space.taken` pairs the sequence
+number (seq) of each bulk snapshot with the ID of the space's own snapshot. `bulk.taken` maps each seq to the uids of
+those spaces. `resolved` returns a space with its pending bulk operations applied.
 """
 
 from __future__ import annotations

@@ -11,9 +11,10 @@ A rollback to a time takes three steps, because apply cannot read the archive:
 
 Generators yield None where other work may run, and finally the result of the operation.
 
-catch_up.py explains `space.seen` and `space.taken`. `space.gone` describes the deletion of a space, and is None while
-the space exists. `catalogue.moment` holds the log index and time of the entry that is being applied. The `fence` of a
-bulk operation is the new epoch of its spaces.
+`space.taken` pairs the sequence number (seq) of each bulk snapshot with the ID of the space's own snapshot. `seen` is
+the seq of the last bulk operation that a space has caught up with. `space.gone` describes the deletion of a space, and
+is None while the space exists. `catalogue.moment` holds the log index and time of the entry that is being applied. The
+`fence` of a bulk operation is the new epoch of its spaces.
 """
 
 from __future__ import annotations
@@ -206,7 +207,8 @@ class BulkRollbacks:
     def _scope_fields(self, snapshot: BulkOperation, prefix: str | None) -> dict[str, Any] | None:
         """Returns the fields with which a new bulk operation covers the spaces of `snapshot` under `prefix`.
 
-        Returns None if `snapshot` lists its spaces and none of them is under the prefix.
+        Returns None if `snapshot` lists its spaces and none of them is under the prefix. `low` and `high` delimit a
+        range of name hashes.
         """
         scope = {"prefix": snapshot.prefix if prefix is None else prefix, "low": snapshot.low, "high": snapshot.high}
         if not snapshot.uids or prefix is None:
@@ -316,7 +318,7 @@ class BulkRollbacks:
             "to": request.to,
             "changed": plan.changed,
             "writes": plan.writes,
-            "made": len(plan.created_uids),
+            "made": len(plan.created_uids),  # the newer spaces that were deleted
             "restored": len(plan.restored_uids),
             "undo": label,
         }

@@ -31,7 +31,7 @@ REPLACEMENTS_PER_SLICE: Final = 256
 _replacements_decoder: Final = msgspec.msgpack.Decoder(list[Replacement])
 
 
-def find_outdated(registry: Registry, bases: list[tuple[int, int]]) -> Iterator[list[int] | None]:
+def find_outdated_uids(registry: Registry, bases: list[tuple[int, int]]) -> Iterator[list[int] | None]:
     """Finds the uids of the spaces that were deleted or have changed.
 
     `bases` contains each uid and its expected LVC.

@@ -44,7 +44,7 @@ def page_content_candidates(registry: Registry, uid: int, page: int, version: in
 
 
 def _read_page(heap: Heap, leaves: Leaves, page: int) -> tuple[int, bytearray]:
-    """Returns the page's version and bytes."""
+    """Returns the page's version and bytes. An absent page has slot 0 and reads as zeros."""
     leaf = leaves.get(page >> 8)
     slot = leaf.slot_of[page & 255] if leaf is not None else 0
     start = slot * heap.page_size

@@ -4,7 +4,10 @@ Every rollback builds the target state as a scratch copy and preserves the curre
 changes only in `Reverter._finish`, after all checks have passed.
 
 `snapshot.facts` is the metadata of a snapshot. `snapshot.after` is the state of dirty-page tracking just after it was
-taken. A *covered* snapshot is protected from eviction.
+taken. A *covered* snapshot is protected from eviction. A snapshot with the reason MOMENT holds an older state that was
+prepared as the target of a rollback.
+
+A leaf of the page table maps 256 pages: `page >> 8` selects the leaf, and `page & 255` the page within it.
 """
 
 from __future__ import annotations

@@ -68,11 +68,11 @@ class SnapshotPages:
         self._leaves = [space.snapshots[snapshot_id].leaves for _, snapshot_id in lvcs_and_ids]
 
     def find(
-        self, heap: Heap, page: int, version: int, before_lvc: int, offset: int, nbytes: int, before_crc: int
+        self, heap: Heap, page: int, version: int, before_lvc: int, offset: int, image_bytes: int, before_crc: int
     ) -> int:
         """Returns a slot that holds this version of the page, from a snapshot older than `before_lvc`, or 0.
 
-        The slot is verified, and its bytes at [offset, offset + nbytes) match the before-image.
+        The slot is verified, and its bytes at [offset, offset + image_bytes) match the before-image.
         """
         position = bisect_left(self._lvcs, before_lvc) - 1
         while position >= 0 and self._lvcs[position] >= version:
@@ -80,14 +80,14 @@ class SnapshotPages:
             if leaf is not None and leaf.version_of[page & 255] == version:
                 slot = leaf.slot_of[page & 255]
                 start = offset - page * heap.page_size
-                return slot if slot and _is_intact(heap, slot, start, nbytes, before_crc) else 0
+                return slot if slot and _is_intact(heap, slot, start, image_bytes, before_crc) else 0
             position -= 1
         return 0
 
 
-def _is_intact(heap: Heap, slot: int, start: int, nbytes: int, crc: int) -> bool:
+def _is_intact(heap: Heap, slot: int, start: int, image_bytes: int, crc: int) -> bool:
     try:
-        return crc32(heap.page(slot)[start : start + nbytes]) == crc
+        return crc32(heap.page(slot)[start : start + image_bytes]) == crc
     except CorruptSlot:
         return False
 
@@ -113,7 +113,7 @@ def undo_small_records(
     first = 0
     for page_count, last in enumerate(group_ends, 1):
         oldest = records_by_page[last]
-        page, version, mark, was_present, offset, _, nbytes, before_crc, _ = row_of[oldest]
+        page, version, mark, was_present, offset, _, image_bytes, before_crc, _ = row_of[oldest]
         leaf = table.writable_leaf(page >> 8)
         index = page & 255
         heap = table.heap
@@ -124,7 +124,7 @@ def undo_small_records(
         if not was_present:
             table.clear(leaf, index)
         elif heap.ref_of[slot] != 1 and (
-            snapshot_slot := snapshot_pages.find(heap, page, version, lvc_of[oldest], offset, nbytes, before_crc)
+            snapshot_slot := snapshot_pages.find(heap, page, version, lvc_of[oldest], offset, image_bytes, before_crc)
         ):
             heap.ref_of[snapshot_slot] += 1
             heap.release_slot(slot)
@@ -158,7 +158,7 @@ def _restore_range(
     table: Table, leaf: Leaf, row: tuple[int, ...], raw: memoryview, image_offset: int, uid: int, lvc: int
 ) -> None:
     """Restores the before-image at `image_offset` in `raw`, and zeroes the part of the range beyond the old size."""
-    page, _, _, _, offset, length, nbytes, _, _ = row
+    page, _, _, _, offset, length, image_bytes, _, _ = row
     heap = table.heap
     index = page & 255
     slot = leaf.slot_of[index]
@@ -167,9 +167,9 @@ def _restore_range(
     _check_written_bytes(heap, slot, row, uid, lvc)
     start = (slot - page) * heap.page_size + offset
     view = heap.view
-    view[start : start + nbytes] = raw[image_offset : image_offset + nbytes]
-    if nbytes < length:
-        view[start + nbytes : start + length] = bytes(length - nbytes)
+    view[start : start + image_bytes] = raw[image_offset : image_offset + image_bytes]
+    if image_bytes < length:
+        view[start + image_bytes : start + length] = bytes(length - image_bytes)
 
 
 def checksum_error(offset: int, length: int, uid: int, lvc: int, actual_crc: int, expected_crc: int) -> LocalCorruption:

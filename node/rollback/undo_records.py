@@ -4,8 +4,9 @@ The records are applied to a scratch copy (`PastState`). Rollbacks, reads of an 
 this code, and a failed check leaves the live state unchanged. Generators yield where other work may run.
 
 `log_seq` numbers the before-images of a space consecutively. The *mark* of a page is the snapshot interval of its last
-write, which determines whether it is dirty. `page >> 8` is the number of the page's leaf in the page table, and `page &
-255` is its index in that leaf.
+write, which determines whether it is dirty.
+
+A leaf of the page table maps 256 pages: `page >> 8` selects the leaf, and `page & 255` the page within it.
 """
 
 from __future__ import annotations
@@ -48,14 +49,14 @@ from lastgood_server.node.undo.record import (
 from lastgood_server.node.undo.window import UndoBook, UndoWindow
 
 SLICE_BYTES = 64 << 10  # bytes that are undone between two yields
-FEW_RECORDS: Final = 3  # up to this number of records, undoing is faster without NumPy
+UNBATCHED_RECORDS_MAX: Final = 3  # up to this number of records, undoing is faster without NumPy
 
 
 def slots_to_undo(space: SpaceState, to_lvc: int) -> int:
     """Returns an upper bound for the number of heap slots that are needed to reconstruct version `to_lvc`.
 
     A page is copied at most once, and only if it is present. The number of slots in use is not a bound, because
-    identical pages share a slot after a snapshot transfer.
+    identical pages share a slot after a snapshot transfer. The result includes a margin of one slot.
     """
     window = space.window
     # Rollbacks and truncations retain the leaves that they replaced, which can contain pages that are absent now.
@@ -93,7 +94,7 @@ def undo_to_version(state: PastState, undo_book: UndoBook, space: SpaceState, to
     """
     window = space.window
     from_lvc = space.lvc
-    snapshot_pages = SnapshotPages(space)
+    snapshot_pages = SnapshotPages(space)  # reusing an old page from a snapshot avoids copying and undoing it
     seq_stop: int | None = None  # the `log_seq` at which the next older record must end
     lvc = from_lvc
     raw = memoryview(b"")
@@ -102,7 +103,7 @@ def undo_to_version(state: PastState, undo_book: UndoBook, space: SpaceState, to
         if lvc != from_lvc:
             yield
         yield from undo_book.read_ahead(window, lvc)
-        if lvc - to_lvc <= FEW_RECORDS:
+        if lvc - to_lvc <= UNBATCHED_RECORDS_MAX:
             raw = undo_book.read_raw(window, lvc)
             oldest_record_start = 0
             record = decode_record(raw)
@@ -111,13 +112,13 @@ def undo_to_version(state: PastState, undo_book: UndoBook, space: SpaceState, to
             lvc -= 1
             continue
 
-        # Read a batch of records, and undo each sequence of small records in one step.
+        # Read a batch of records, and undo each sequence of small records (one range in one page) in one step.
         raw, starts = undo_book.read_batch(window, lvc, to_lvc)
         headers = rows_at(raw, starts, HEADER_DTYPE)
         seq_stop = _check_batch_sequence(headers, window.uid, lvc, seq_stop)
         is_small = (headers["kind"] == TX) & (headers["ranges"] == 1) & (headers["pages"] == 1)
-        is_small &= headers["flags"] & HAS_TRUNCATED_TAIL == 0
-        if window.retained:
+        is_small &= headers["flags"] & HAS_TRUNCATED_TAIL == 0  # no before-image of bytes removed by shrinking
+        if window.retained:  # these changes replaced whole leaves
             is_small &= ~np.isin(headers["lvc"], list(window.retained))
         lvc -= len(starts)
         boundaries = np.flatnonzero(np.diff(is_small)) + 1  # between small records and others
@@ -185,7 +186,7 @@ def undo_record(table: Table, record: UndoRecord, window: UndoWindow) -> Iterato
         if slice_bytes >= SLICE_BYTES:
             yield
             slice_bytes = 0
-        undo_range(table.writable_page, table.heap.page_size, image, header)
+        restore_before_image(table.writable_page, table.heap.page_size, image, header)
         slice_bytes += image.length
     for count, (page, version, mark, was_present) in enumerate(record.pages, 1):
         if count % LEAF_PAGES == 0:
@@ -198,7 +199,9 @@ def undo_record(table: Table, record: UndoRecord, window: UndoWindow) -> Iterato
             table.clear(leaf, index)
 
 
-def undo_range(page_of: Callable[[int], memoryview], page_size: int, image: UndoRange, header: UndoHeader) -> None:
+def restore_before_image(
+    page_of: Callable[[int], memoryview], page_size: int, image: UndoRange, header: UndoHeader
+) -> None:
     """Verifies that a range contains what was written, and restores its before-image, padded with zeros.
 
     `page_of` must return a writable page.

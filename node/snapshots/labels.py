@@ -46,9 +46,7 @@ def remember_label(space: SpaceState, info: SnapshotInfo, at_ms: int) -> None:
 
 
 def unknown_snapshot(space: SpaceState, ref: str) -> Refusal:
-    """Returns the refusal for a missing snapshot ID or `@label`, with the time of the label's removal if it
-    is known.
-    """
+    """Returns the refusal for a missing snapshot ID or `@label`, with the time of its removal if known."""
     detail = f"space {space.name!r} has no snapshot {ref!r}"
     for removal in space.removed_labels:
         if ref == f"@{removal.label}":
@@ -81,10 +79,12 @@ def find_update_snapshot(registry: Registry, space: SpaceState, update: str) -> 
         info = registry.updates.find(update_id)
         if info is None or update not in (info.label, str(update_id)):
             continue
-        id_by_bulk_seq = dict(space.taken)
+        snapshot_id_by_bulk_seq = dict(space.taken)
         snapshot_ids = [part.snapshot for part in info.parts if part.uid == space.uid]
         snapshot_ids += [
-            id_by_bulk_seq[seq] for seq in registry.bulk.snapshot_seqs_for_update(update_id) if seq in id_by_bulk_seq
+            snapshot_id_by_bulk_seq[seq]
+            for seq in registry.bulk.snapshot_seqs_for_update(update_id)
+            if seq in snapshot_id_by_bulk_seq
         ]
         if snapshot_ids and snapshot_ids[0] in space.snapshots:
             return space.snapshots[snapshot_ids[0]]

@@ -16,7 +16,7 @@ from lastgood_server.node.log.results import LABELLED_DEFAULT, PolicyRecord
 
 SnapshotReason = Literal["chain", "dirty_ratio", "lvc_delta"]
 
-RECENT_MS: Final = 3_600_000
+RECENT_PERIOD_MS: Final = 3_600_000
 RECENT_SNAPSHOTS_DEFAULT: Final = 4
 POLICY_FIELDS: Final = frozenset(PolicyRecord.__struct_fields__)
 LEGACY_DEFAULT_POLICY: Final = PolicyRecord()  # The default below level UPDATE_HOLDERS.
@@ -41,7 +41,7 @@ def decide_snapshot(
 
 
 def lately_max(policy: PolicyRecord) -> int:
-    """Returns how many automatic snapshots from the last RECENT_MS are retained.
+    """Returns how many automatic snapshots from the last RECENT_PERIOD_MS are retained.
 
     The default is small, because a busy space takes one every few seconds, and the undo log and the archive cover that
     period in more detail.

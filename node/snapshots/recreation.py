@@ -3,7 +3,7 @@
 The recreated space gets a new policy and new snapshots. The old ones are preserved until the update ends, because its
 rollback would restore them.
 
-`space.before` holds the old settings in the meantime.
+`space.previous_settings` holds the old settings in the meantime.
 """
 
 from __future__ import annotations
