@@ -27,7 +27,8 @@ class ClusterIdentityCheck:
         """The identity that a node last reported, or `?` if that node did not know it yet. It is empty before the first
         response, and as long as only nodes of older releases have responded."""
         self.fleet = ""
-        """The `FLEET` header of the latest WebSocket handshake."""
+        """The version (key index) of the fleet map, from the latest WebSocket handshake. It is `?` if the node did not
+        know it, and empty outside a fleet."""
 
     async def attach(
         self, request: aiohttp.ClientRequest, handler: aiohttp.ClientHandlerType
@@ -67,7 +68,7 @@ def _split_identity(identity: str) -> list[str]:
 
 
 def _was_recovered(identity: str) -> bool:
-    return _split_identity(identity)[_RECOVERY_COUNT_FIELD] > "0"
+    return _split_identity(identity)[_RECOVERY_COUNT_FIELD] > "0"  # false for "0" and for an unknown count ("")
 
 
 def original_cluster_id(identity: str) -> str:

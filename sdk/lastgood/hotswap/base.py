@@ -70,7 +70,7 @@ HUNG_THREADS_MAX: Final = 4
 GUARD_MARGIN_S: Final = 15.0
 """Time that is added to the deadline of a room's guard for saving and confirming. The guard ends sooner if the process
 dies."""
-GUARD_S_MAX: Final = 604_800.0
+GUARD_S_MAX: Final = 604_800.0  # one week
 BLOCK_LOOP_S: Final = 0.2
 """How long a call on probation may block the event loop, as a direct call would, before other tasks run again."""
 TICKLESS_AFTER_S: Final = 5.0
@@ -147,6 +147,7 @@ class BaseHost(ABC, Generic[G]):
         if arena is not None:
             self._state_sync = MemorySync(self, arena, arena._link, save_every_s)
         elif room is not None:
+            # A blocking handle wraps the asynchronous one that `StateSync` needs.
             self._state_sync = StateSync(self, getattr(room, "_wrapped", room), save_every_s)
         self._clock = clock
         self._timings = TickTimings()
@@ -210,6 +211,7 @@ class BaseHost(ABC, Generic[G]):
 
     @property
     def _room_sync(self) -> StateSync:
+        """`_state_sync`, for the operations that require a room."""
         if self._state_sync is None:
             raise HotswapError("this host has no room; pass one, as in Host(rules, room=room)")
         return self._state_sync
@@ -325,19 +327,19 @@ class BaseHost(ABC, Generic[G]):
             swap.uncounted_calls += 1
             self._report_event(StepSucceeded())  # wakes `_wait_for_probation`, which decides whether such calls count
             return result
-        elif self._check_tick_budget(swap, start_s, end_s):
+        elif self._enforce_tick_budget(swap, start_s, end_s):
             self._report_event(TickSucceeded())
             return result
         await self._roll_back_guard(limits.guard_s)
         return None
 
-    def _check_tick_budget(self, swap: Swap, start_s: float, end_s: float) -> bool:
+    def _enforce_tick_budget(self, swap: Swap, start_s: float, end_s: float) -> bool:
         """Records a tick. If the new version can no longer meet its time budget, fails the swap and returns False."""
         self._timings.add(start_s, end_s)
-        tick_s = self._timings.duration_if_too_slow(swap.budget_s, self._limits.probation_ticks)
+        tick_s = self._timings.duration_if_too_slow(swap.tick_budget_s, self._limits.probation_ticks)
         if tick_s is None:
             return True
-        message = f"ticks take {tick_s * 1000:.1f} ms, but their budget is {(swap.budget_s or 0) * 1000:.1f} ms"
+        message = f"ticks take {tick_s * 1000:.1f} ms, but their budget is {(swap.tick_budget_s or 0) * 1000:.1f} ms"
         self._report_event(StepFailed(message, reason=Reason.SLOW))
         return False
 
@@ -519,7 +521,7 @@ class BaseHost(ABC, Generic[G]):
             swap.old_game = self._game
             swap.has_switch_begun = True
             swap.switched_at = start_s
-            swap.budget_s = self._limits.budget_s or self._timings.budget_s()
+            swap.tick_budget_s = self._limits.budget_s or self._timings.budget_s()
             try:
                 result = await self._run_job(swap.capture, limit_s)
                 if result is not None and result.ok:
@@ -530,15 +532,15 @@ class BaseHost(ABC, Generic[G]):
                     result = await self._wait_for_job(migration, limit_s)
                 self._report_result(result, Step.SWITCH, limit_s)
             finally:
-                swap.interruption_s = self._clock() - start_s
+                swap.tick_pause_s = self._clock() - start_s
 
     async def _save_at_switch(self, swap: Swap, captured: CapturedState) -> bool:
         """Saves the old version's state to the room. After an error, fails the swap and returns False."""
         if self._state_sync is not None:
             try:
-                swap.lvc = await self._state_sync.save_at_switch(swap, captured.memento, self._limits.guard_s)
+                swap.switch_lvc = await self._state_sync.save_at_switch(swap, captured.memento, self._limits.guard_s)
             except LastgoodError as error:
-                self._report_result(JobResult(False, error), Step.SWITCH, 0)
+                self._report_result(JobResult(False, error), Step.SWITCH, limit_s=0)
                 return False
         return True
 
@@ -598,7 +600,7 @@ class BaseHost(ABC, Generic[G]):
             # Ticks wait for the rollback for at most `guard_s`. The swap itself waits without a limit.
             async with self._tick_lock:
                 await self._roll_back_guard(self._limits.guard_s)
-            await self._roll_back_guard(None)
+            await self._roll_back_guard(limit_s=None)
             if self._state_sync is not None and self._guard_context is not None:
                 self._state_sync.on_swap_rolled_back(self._guard_context.update)
         elif self._state_sync is None:
@@ -618,7 +620,7 @@ class BaseHost(ABC, Generic[G]):
             error=machine.message,
             trace=machine.trace,
             ticks=machine.ticks,
-            interruption_s=swap.interruption_s,
+            interruption_s=swap.tick_pause_s,
             guard_error=swap.guard_error,
             threads=threads,
             warnings=swap.all_warnings(),
@@ -668,10 +670,10 @@ class BaseHost(ABC, Generic[G]):
                     if is_transient(result.value) and not self._closed:
                         state_sync.record_save_error(result.value)
                         return False
-                self._report_result(result, Step.CONFIRM, 0)
+                self._report_result(result, Step.CONFIRM, limit_s=0)
                 if state_sync is not None and confirmed_memento is not None:
                     state_sync.on_confirmed(swap, confirmed_memento, self._guard_context.update)
-                    self._budget_s = swap.budget_s
+                    self._budget_s = swap.tick_budget_s
         return True
 
     async def _confirm_guard(self) -> None:
@@ -702,11 +704,11 @@ class BaseHost(ABC, Generic[G]):
         # save of its state takes the place of the confirmation.
         state_sync.on_swap_rolled_back(update_handle.known)
         memento = await state_sync.save_candidate()
-        swap.lvc = update_handle.known.rollback.lvc
+        swap.switch_lvc = update_handle.known.rollback.lvc
         swap.warnings.append(
             f"update {update_handle.known.id} was rolled back while the cluster was unreachable; nothing is lost"
         )
-        await self._roll_back_guard(None)
+        await self._roll_back_guard(limit_s=None)
         return memento
 
     async def _roll_back_guard(self, limit_s: float | None) -> None:

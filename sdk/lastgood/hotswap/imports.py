@@ -1,7 +1,7 @@
 """Finds the program's modules that the rules import, and detects which of them have changed since they were loaded.
 
 A new version gets a private copy of a changed module if only rules use that module. If the rest of the program uses it
-too, it stays as it was loaded and is reported as stale.
+too, it stays as it was loaded and the swap warns about it.
 
 The *rules* are the module or package that a host swaps (see `loading.py`).
 
@@ -50,7 +50,7 @@ class Imports(NamedTuple):
 
     copies: dict[str, Source]
     """The modules of which it needs a copy, keyed by the name of the copy in `sys.modules`."""
-    stale: list[Path]
+    changed_shared_paths: list[Path]
     """Files that have changed but are not reloaded, because the rest of the program uses them."""
     texts: tuple[bytes, ...]
     """All source code that the version runs."""

@@ -23,6 +23,7 @@ from lastgood.memento import DamagedMemento, Memento
 
 FORMAT: Final = 1
 VERSIONS_MAX: Final = 16
+NO_POSITION: Final = -1  # precedes every position in `Lineage.versions`
 NAME_CHARS_MAX: Final = 128
 MUTATING_METHODS: Final = {"add", "append", "extend", "insert", "register", "setdefault", "update"}
 """Methods with which a module fills a table. Its other top-level calls, such as logging, are not part of `migrate`."""
@@ -53,7 +54,7 @@ class Lineage(msgspec.Struct, frozen=True, array_like=True):
     format: int = FORMAT
     last_run: str = ""
     """The version that ran last."""
-    last_run_position: int = -1
+    last_run_position: int = NO_POSITION
     """The position of `last_run` in `versions`."""
     versions: tuple[tuple[bytes, bytes], ...] = ()
     """The name digest and `VersionIdentity.migrate_digest` of each version that has run the state, oldest first."""
@@ -70,7 +71,7 @@ class Lineage(msgspec.Struct, frozen=True, array_like=True):
     """Short digests of the strings in that version's `migrate`, which include the names of older versions."""
     has_mixed_shape: bool = False
     """Whether an older version may have undone a part of `shape`."""
-    ever_had_count: bool = False
+    had_migration_count: bool = False
     """Whether a host has saved the state with the field `migrations_applied`."""
     doubt: str = ""
     """Why `shape` may be wrong. It is reported when `migrate` is next run or skipped."""
@@ -79,6 +80,7 @@ class Lineage(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def is_downgraded(self) -> bool:
+        """Whether the version that ran last is older than the state's newest migration."""
         return self.migrated_position is not None and self.last_run_position < self.migrated_position
 
     @property

@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from lastgood.hotswap.lineage import NAME_CHARS_MAX, VERSIONS_MAX, Lineage, VersionIdentity, digest
+from lastgood.hotswap.lineage import NAME_CHARS_MAX, NO_POSITION, VERSIONS_MAX, Lineage, VersionIdentity, digest
 
 NUMBERED_NAME: Final = re.compile(r"(?P<prefix>\D*)(?P<numbers>\d{1,18}(?:[._-]\d{1,18})*)")
 MENTIONED_DIGESTS_MAX: Final = 32  # the number of digests in `Lineage.mentioned_digests`
@@ -90,7 +90,7 @@ def plan_takeover(saved: Lineage, incoming: IncomingVersion) -> list[Attempt]:
     """Returns the ways to take over a state. Each is tried only if the version rejects the result of the previous."""
     saved = _fill_missing_fields(saved)
     position = saved.position_of(incoming.identity)
-    if position is None and not saved.doubt and _is_unordered(saved, incoming):
+    if position is None and not saved.doubt and _is_order_unknown(saved, incoming):
         last_migrator = saved.migrated_by or "the version that last migrated the state"
         saved = replace(
             saved, doubt=f"it is unknown whether {incoming.version:.40} is older or newer than {last_migrator:.40}"
@@ -166,15 +166,19 @@ def _list_attempts(saved: Lineage, incoming: IncomingVersion, position: int | No
 
 def first_lineage(incoming: IncomingVersion) -> Lineage:
     """Returns the lineage of a state that this version has created."""
-    return _record_matching_version(Lineage(migrated_position=-1), incoming, None)
+    return _record_matching_version(Lineage(migrated_position=NO_POSITION), incoming, position=None)
 
 
-def unrecorded_lineage(saved_by: str, *, is_name: bool) -> Lineage:
+def unrecorded_lineage(saved_version: str, *, is_code_version: bool) -> Lineage:
     """Returns a lineage for a state that was saved without one.
 
-    `is_name` is true if `saved_by` names a version of the rules, and false if it is the version of a codec.
+    `saved_version` is a version of the rules if `is_code_version` is true, and otherwise the version of a codec.
     """
-    return Lineage(last_run=saved_by, last_run_position=0, versions=((digest(saved_by) if is_name else b"", b""),))
+    return Lineage(
+        last_run=saved_version,
+        last_run_position=0,
+        versions=((digest(saved_version) if is_code_version else b"", b""),),
+    )
 
 
 def _fill_missing_fields(saved: Lineage) -> Lineage:
@@ -215,7 +219,7 @@ def _is_older(saved: Lineage, incoming: IncomingVersion) -> bool | None:
     return None
 
 
-def _is_unordered(saved: Lineage, incoming: IncomingVersion) -> bool:
+def _is_order_unknown(saved: Lineage, incoming: IncomingVersion) -> bool:
     """Returns whether the host can only guess that a version is newer than the last migration of the state."""
     migrated_position = _migrated_position(saved)
     if 0 <= migrated_position < len(saved.versions):
@@ -262,7 +266,7 @@ def _record_migration(saved: Lineage, incoming: IncomingVersion, position: int |
         index for index, (name_digest, _) in enumerate(saved.versions) if name and name_digest == digest(name)
     )
     earlier_versions = saved.versions[: next(same_name_positions, position)]
-    return _record_matching_version(replace(saved, versions=earlier_versions), incoming, None)
+    return _record_matching_version(replace(saved, versions=earlier_versions), incoming, position=None)
 
 
 def _record_last_run(lineage: Lineage, incoming: IncomingVersion, position: int) -> Lineage:
@@ -289,7 +293,7 @@ def _record_last_run(lineage: Lineage, incoming: IncomingVersion, position: int)
 
 
 def _migrated_position(lineage: Lineage) -> int:
-    return -1 if lineage.migrated_position is None else lineage.migrated_position
+    return NO_POSITION if lineage.migrated_position is None else lineage.migrated_position
 
 
 def _lineage_entry(incoming: IncomingVersion) -> tuple[bytes, bytes]:

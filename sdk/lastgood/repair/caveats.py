@@ -9,7 +9,7 @@ from lastgood.repair.deleted import DELETED_RETENTION
 from lastgood.repair.saved import SavedState
 from lastgood.states.migration_count import CROSSING_ADVICE, migration_count_of, migration_counts_differ
 
-NAMES_MAX: Final = 3
+LISTED_NAMES_MAX: Final = 3
 
 
 @dataclass
@@ -20,9 +20,9 @@ class Caveats:
     approximate: set[str] = field(default_factory=set)  # an earlier state was used for a requested moment
     other_period: set[str] = field(default_factory=set)  # already repaired under this name, for another period
     unknown_predecessors: set[str] = field(default_factory=set)  # deleted spaces of that name may have expired
-    across_migration: set[str] = field(default_factory=set)  # see `record_migration`
+    across_migration: set[str] = field(default_factory=set)  # their states differ in migration count
 
-    def record_migration(self, name: str, *states: SavedState | None) -> None:
+    def record_if_across_migration(self, name: str, *states: SavedState | None) -> None:
         """Records whether the states that a change combines have been through different numbers of migration steps."""
         if migration_counts_differ(*(migration_count_of(state.value) for state in states if state is not None)):
             self.across_migration.add(name)
@@ -55,5 +55,5 @@ class Caveats:
 
 
 def _format_names(names: set[str]) -> str:
-    examples = ", ".join(sorted(names)[:NAMES_MAX])
-    return examples if len(names) <= NAMES_MAX else f"{len(names):,} spaces ({examples}, …)"
+    examples = ", ".join(sorted(names)[:LISTED_NAMES_MAX])
+    return examples if len(names) <= LISTED_NAMES_MAX else f"{len(names):,} spaces ({examples}, …)"

@@ -11,6 +11,7 @@ from typing import Final
 
 UNFILTERED_BYTES_MAX: Final = 2 << 20  # a line up to this size keeps its steps, which is faster
 BYTES_PER_SCAN: Final = 64 << 10
+KEY_LOOKBACK_BYTES: Final = 64  # how far before a bracket the key `steps` is searched for
 _STRING_OR_BRACKET: Final = re.compile(rb'"[^"]*"?|[\[\]{}]')
 _START_OF_STEPS: Final = re.compile(rb'[{,]\s*"steps"\s*:\s*\[\Z')
 _DEPTH_CHANGES: Final = {ord("["): 1, ord("{"): 1, ord("]"): -1, ord("}"): -1}
@@ -67,7 +68,7 @@ class LineBuffer:
                 if opens_member:
                     self._filtered += piece[copy_from : offset + 1]
                     copy_from = offset + 1
-                    self._is_in_steps = _START_OF_STEPS.search(self._filtered[-64:]) is not None
+                    self._is_in_steps = _START_OF_STEPS.search(self._filtered[-KEY_LOOKBACK_BYTES:]) is not None
                 elif self._is_in_steps and self._depth == 1:
                     copy_from = offset
                     self._is_in_steps = False

@@ -35,7 +35,7 @@ def are_indexes_reliable(
     ]
     changed_fingerprints = {fingerprints[index] for index in changed_indexes}
     changed_indexes = {index for index, text in enumerate(fingerprints) if text in changed_fingerprints}
-    if not repaired_indexes & changed_indexes or _is_record(original, repaired, current):
+    if not repaired_indexes & changed_indexes or _has_fixed_fields(original, repaired, current):
         return True
     # An item is identified by a unique value in a field that has not changed in any item.
     identified_indexes = set[int]()
@@ -48,14 +48,14 @@ def are_indexes_reliable(
     if repaired_indexes & changed_indexes <= identified_indexes:
         return True
     # One remaining item is identified by elimination, unless the repair itself has moved items.
-    return len(changed_indexes - identified_indexes) == 1 and not _has_moved(original_columns, repaired_columns)
+    return len(changed_indexes - identified_indexes) == 1 and not _has_moved_value(original_columns, repaired_columns)
 
 
 def _differing_indexes(first: Sequence[Any], second: Sequence[Any]) -> set[int]:
     return {index for index, item in enumerate(first) if not is_same(item, second[index])}
 
 
-def _is_record(*versions: Sequence[Any]) -> bool:
+def _has_fixed_fields(*versions: Sequence[Any]) -> bool:
     """Recognizes a list such as `["ann", 5, 7]`, whose positions are fields: a name, and values of other types."""
     names = [[(index, item) for index, item in enumerate(items) if isinstance(item, str)] for items in versions]
     return len(names[0]) == 1 and all(other == names[0] for other in names)
@@ -83,7 +83,7 @@ def _may_depend_on_position(column: dict[int, str]) -> bool:
     return is_numbering or set(column.values()) <= {"True", "False"}
 
 
-def _has_moved(before: Columns, after: Columns) -> bool:
+def _has_moved_value(before: Columns, after: Columns) -> bool:
     """Returns whether a value has left one item and appeared in another."""
     for field, column in after.items():
         earlier = before.get(field, {})

@@ -5,8 +5,9 @@ from __future__ import annotations
 import os
 import zlib
 from tempfile import TemporaryFile
-from typing import IO, Protocol, TypeAlias
+from typing import IO, Final, Protocol, TypeAlias
 
+FASTEST_LEVEL: Final = 1
 SpoolLocation: TypeAlias = tuple[int, int]  # offset and length
 
 
@@ -26,7 +27,7 @@ class Spool:
 
     def put(self, piece: bytes | memoryview) -> SpoolLocation:
         offset = self._file.seek(0, os.SEEK_END)
-        length = self._file.write(self._codec.compress(piece, 1))
+        length = self._file.write(self._codec.compress(piece, FASTEST_LEVEL))
         return offset, length
 
     def get(self, location: SpoolLocation) -> bytes:

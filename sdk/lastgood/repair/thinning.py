@@ -18,7 +18,7 @@ from lastgood.repair.protocols import RepairHandle
 from lastgood.requests import GetData, ListVersions
 
 RECOVERY_LVC_JUMP: Final = 1 << 40  # `lastgood recover` raises all versions by a multiple of this
-SAMPLED_BYTES: Final = 384 << 10  # for a larger space, the archive may list a version without retaining its state
+UNSAMPLED_BYTES_MAX: Final = 384 << 10  # for a larger space, the archive may list a version without retaining its state
 
 
 class ThinningCheck:
@@ -30,11 +30,11 @@ class ThinningCheck:
         self._cached_versions: dict[int, Version] = {}
         self.has_found_thinning = False
 
-    async def is_thinned(self, after_lvc: int, last_lvc: int, *, has_tx_id: bool) -> bool:
+    async def detect_in_range(self, after_lvc: int, last_lvc: int, *, has_tx_id: bool) -> bool:
         """Returns whether any save after `after_lvc` and up to `last_lvc` is not retained individually.
 
-        `has_tx_id` means that the log has reported a transaction ID for `last_lvc`. A sample or a thinned state has
-        none.
+        If so, it also sets `has_found_thinning`. `has_tx_id` means that the log has reported a transaction ID for
+        `last_lvc`. A sample or a thinned state has none.
         """
         lvc = last_lvc - 1 if has_tx_id else last_lvc
         while lvc > after_lvc and (lvc - after_lvc) % RECOVERY_LVC_JUMP:
@@ -42,7 +42,7 @@ class ThinningCheck:
             if version is None and lvc - after_lvc > RECOVERY_LVC_JUMP:
                 lvc -= RECOVERY_LVC_JUMP
                 continue
-            if version is None or not await self._has_state_before(version, may_be_sample=lvc == last_lvc):
+            if version is None or not await self._is_previous_state_retained(version, may_be_sample=lvc == last_lvc):
                 self.has_found_thinning = True
                 return True
             lvc -= 1
@@ -57,8 +57,8 @@ class ThinningCheck:
                 self._cached_versions = {version.lvc: version for version in await self._space.store.ask(request)}
         return self._cached_versions.get(lvc)
 
-    async def _has_state_before(self, version: Version, *, may_be_sample: bool) -> bool:
-        if version.lvc - 1 > self._first_lvc and (may_be_sample or version.size > SAMPLED_BYTES):
+    async def _is_previous_state_retained(self, version: Version, *, may_be_sample: bool) -> bool:
+        if version.lvc - 1 > self._first_lvc and (may_be_sample or version.size > UNSAMPLED_BYTES_MAX):
             try:
                 await self._space.store.ask(GetData(space=self._space.name, at_lvc=version.lvc - 1, length=1))
             except OutsideWindow:

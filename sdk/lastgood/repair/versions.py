@@ -17,6 +17,7 @@ from lastgood.repair.outcome import Leave
 from lastgood.repair.protocols import RepairHandle
 from lastgood.requests import ListVersions
 
+UNKNOWN_TARGET_LVC: Final = 0  # a rollback with an unknown target is assumed to have discarded every version
 LINEAR_SEARCH_MAX: Final = 64  # a longer range of versions is bisected
 FOLLOWING_SAVES_MAX: Final = 100  # this many versions after a repair are searched for a save that overwrote it
 
@@ -24,15 +25,15 @@ FOLLOWING_SAVES_MAX: Final = 100  # this many versions after a repair are search
 async def find_rollback_targets(space: RepairHandle, lvc: int, time: datetime | None = None) -> list[int]:
     """Returns the target versions of the rollbacks and imports that replaced `lvc` or a later version after `time`.
 
-    An unknown target is 0. Each rollback leaves two traces, and both are searched: a snapshot of the replaced state,
+    Each rollback leaves two traces, and both are searched: a snapshot of the replaced state,
     which may have been deleted, and a version, which may have expired or not be listed yet.
     """
-    if space.epoch == space.uid:  # the space is still in its first epoch
+    if space.epoch == space.uid:  # the first epoch of a space equals its uid, so it was never rolled back
         return []
     newest_lvc = (await space.info()).lvc
     rollback_versions = await _list_rollbacks(space, lvc, newest_lvc)
     target_lvcs = [
-        version.to_lvc or 0
+        version.to_lvc or UNKNOWN_TARGET_LVC
         for version in rollback_versions
         if time is None or datetime.fromisoformat(version.at) > time
     ]
@@ -43,10 +44,10 @@ async def find_rollback_targets(space: RepairHandle, lvc: int, time: datetime | 
             continue
         next_versions = await _list_versions(space, snapshot.lvc, snapshot.lvc + 1)
         if snapshot.reason == "import" or (not next_versions and newest_lvc > snapshot.lvc):
-            target_lvcs.append(0)
+            target_lvcs.append(UNKNOWN_TARGET_LVC)
         # A bulk rollback also leaves snapshots of the spaces that it does not change.
         elif next_versions and next_versions[0].kind == "rollback":
-            target_lvcs.append(next_versions[0].to_lvc or 0)
+            target_lvcs.append(next_versions[0].to_lvc or UNKNOWN_TARGET_LVC)
     return target_lvcs
 
 

@@ -18,7 +18,9 @@ from lastgood.updates import Updater
 class _RouteReader(Protocol):
     """The read-only part of `Routes`."""
 
-    async def draft(self, service: str) -> RouteDraft: ...
+    async def draft(self, service: str) -> RouteDraft:
+        """Reads a route into a local object that plans changes to it. Nothing is written."""
+
     async def get(self, service: str) -> RouteState: ...
 
 

@@ -73,7 +73,9 @@ def newcomer(word: str) -> IncomingVersion:
 
 def last_attempt(sequence: str) -> Attempt:
     first, *words = sequence.split()
-    lineage = unrecorded_lineage(first[4:], is_name=True) if first[:4] == "0.5:" else first_lineage(newcomer(first))
+    lineage = (
+        unrecorded_lineage(first[4:], is_code_version=True) if first[:4] == "0.5:" else first_lineage(newcomer(first))
+    )
     for word in words:
         if word == "0.6":
             lineage = Lineage(lineage.format, lineage.last_run, lineage.last_run_position, lineage.versions)
