@@ -10,6 +10,7 @@ from lastgood_server.chaos.drill import FaultDrill
 
 Undo = Callable[[], Awaitable[None]]  # ends a fault
 StartFault = Callable[[FaultDrill, list[str]], Awaitable[Undo]]
+# A "cut" interrupts connections, whereas a "link" fault only makes them slow or lossy.
 FaultKind = Literal["cut", "link", "process", "disk", "clock", "load"]
 FaultTarget = Literal["leader", "follower", "one", "minority", "all"]
 

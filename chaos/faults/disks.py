@@ -21,9 +21,9 @@ NEEDS_SHIM: Final = frozenset({"namespaces", "shim"})
 FULL_DISK_FREE_BYTES: Final = (0, 256 << 10)  # minimum and maximum
 SLOW_SYNC_DELAY_S: Final = 0.05
 STALLED_SYNC_DELAY_S: Final = 5.0
-STALL_BEFORE_CUT_S: Final = 0.4
+STALL_BEFORE_POWER_CUT_S: Final = 0.4
 EXIT_TIMEOUT_S: Final = 5.0  # the time that a node gets to exit after a failed sync, with a margin for a busy machine
-SYNCS_FAILED_MAX: Final = 8  # syncs in flight in other threads; retries would exceed this
+SYNCS_FAILED_MAX: Final = 8  # allows for concurrent syncs of other threads, but not for retries
 
 
 async def cut_power(drill: FaultDrill, victims: list[str]) -> Undo:
@@ -35,9 +35,9 @@ async def cut_power(drill: FaultDrill, victims: list[str]) -> Undo:
     if shims and drill.rng.random() < 0.5:
         for shim in shims:
             shim.slow_syncs(STALLED_SYNC_DELAY_S)
-        await asyncio.sleep(STALL_BEFORE_CUT_S)
+        await asyncio.sleep(STALL_BEFORE_POWER_CUT_S)
         with suppress(TimeoutError):  # a correct cluster acknowledges nothing while a quorum waits for its disks
-            await asyncio.wait_for(drill.next_write(), STALL_BEFORE_CUT_S)
+            await asyncio.wait_for(drill.next_write(), STALL_BEFORE_POWER_CUT_S)
     drill.allowed_exits.update(victims)
     drill.timeline.begin("power-cut", victims)
     await asyncio.gather(*(asyncio.to_thread(drill.machines.cut_power, victim) for victim in victims))
@@ -60,7 +60,7 @@ async def cut_power_repeatedly(drill: FaultDrill, victims: list[str]) -> Undo:
     return await cut_power(drill, victims)
 
 
-async def fill(drill: FaultDrill, victims: list[str]) -> Undo:
+async def fill_disks(drill: FaultDrill, victims: list[str]) -> Undo:
     """Fills the disks. A node may reject requests, but must neither exit nor lose data."""
     drill.timeline.begin("disk-full", victims)
     for victim in victims:
@@ -99,7 +99,7 @@ async def fail_syncs(drill: FaultDrill, victims: list[str]) -> Undo:
                 drill.fail(f"{victim} kept running after {failed_syncs} failed syncs")
             if failed_syncs > SYNCS_FAILED_MAX:
                 drill.fail(f"{victim} synced {failed_syncs} times although syncs fail")
-            shim.fail_syncs(0)
+            shim.fail_syncs(0)  # lets syncs succeed again
             drill.timeline.end("fsync-error", [victim])
             await drill.restart(victim)
 
@@ -162,26 +162,97 @@ async def slow_down_syncs(drill: FaultDrill, victims: list[str]) -> Undo:
 
 
 FAULTS: Final = (
-    Fault("power-cut-one", "power cut of a minority", "disk", "minority", NEEDS_DISKS, cut_power, (0.1, 2.0)),
-    Fault("power-cut-all", "power cut of all nodes", "disk", "all", NEEDS_DISKS, cut_power, (0.0, 0.5)),
     Fault(
-        "power-storm", "power cuts during recovery", "disk", "minority", NEEDS_DISKS, cut_power_repeatedly, (0.0, 0.5)
+        "power-cut-one",
+        "power cut of a minority",
+        kind="disk",
+        target="minority",
+        needs=NEEDS_DISKS,
+        start=cut_power,
+        duration_s=(0.1, 2.0),
+    ),
+    Fault(
+        "power-cut-all",
+        "power cut of all nodes",
+        kind="disk",
+        target="all",
+        needs=NEEDS_DISKS,
+        start=cut_power,
+        duration_s=(0.0, 0.5),
+    ),
+    Fault(
+        "power-storm",
+        "power cuts during recovery",
+        kind="disk",
+        target="minority",
+        needs=NEEDS_DISKS,
+        start=cut_power_repeatedly,
+        duration_s=(0.0, 0.5),
     ),
     Fault(
         "power-storm-all",
         "power cuts of all nodes during recovery",
-        "disk",
-        "all",
-        NEEDS_DISKS,
-        cut_power_repeatedly,
-        (0.0, 0.5),
+        kind="disk",
+        target="all",
+        needs=NEEDS_DISKS,
+        start=cut_power_repeatedly,
+        duration_s=(0.0, 0.5),
     ),
-    Fault("disk-full", "fills the disks of a minority", "disk", "minority", NEEDS_DISKS, fill, (3.0, 5.0)),
-    Fault("disk-full-leader", "fills the leader's disk", "disk", "leader", NEEDS_DISKS, fill, (8.0, 10.0)),
-    Fault("disk-full-all", "fills all disks", "disk", "all", NEEDS_DISKS, fill, (3.0, 5.0)),
-    Fault("fsync-error", "every sync fails with EIO", "disk", "one", NEEDS_SHIM, fail_syncs, (0.5, 2.0)),
-    Fault("disk-freeze", "disk writes and syncs hang", "disk", "minority", NEEDS_DISKS, freeze),
-    Fault("disk-readonly", "a disk turns read-only", "disk", "one", NEEDS_DISKS, make_read_only),
-    Fault("rot", "flips bits in the pages of a stopped node", "disk", "one", NEEDS_DISKS, corrupt_heap, (0.0, 0.5)),
-    Fault("slow-disk", "every sync takes 50 ms longer", "disk", "minority", NEEDS_SHIM, slow_down_syncs),
+    Fault(
+        "disk-full",
+        "fills the disks of a minority",
+        kind="disk",
+        target="minority",
+        needs=NEEDS_DISKS,
+        start=fill_disks,
+        duration_s=(3.0, 5.0),
+    ),
+    Fault(
+        "disk-full-leader",
+        "fills the leader's disk",
+        kind="disk",
+        target="leader",
+        needs=NEEDS_DISKS,
+        start=fill_disks,
+        duration_s=(8.0, 10.0),
+    ),
+    Fault(
+        "disk-full-all",
+        "fills all disks",
+        kind="disk",
+        target="all",
+        needs=NEEDS_DISKS,
+        start=fill_disks,
+        duration_s=(3.0, 5.0),
+    ),
+    Fault(
+        "fsync-error",
+        "every sync fails with EIO",
+        kind="disk",
+        target="one",
+        needs=NEEDS_SHIM,
+        start=fail_syncs,
+        duration_s=(0.5, 2.0),
+    ),
+    Fault("disk-freeze", "disk writes and syncs hang", kind="disk", target="minority", needs=NEEDS_DISKS, start=freeze),
+    Fault(
+        "disk-readonly", "a disk turns read-only", kind="disk", target="one", needs=NEEDS_DISKS, start=make_read_only
+    ),
+    Fault(
+        "rot",
+        "flips bits in the pages of a stopped node",
+        kind="disk",
+        target="one",
+        needs=NEEDS_DISKS,
+        start=corrupt_heap,
+        duration_s=(0.0, 0.5),
+    ),
+    Fault(
+        "slow-disk",
+        "every sync takes 50 ms longer",
+        kind="disk",
+        target="minority",
+        needs=NEEDS_SHIM,
+        start=slow_down_syncs,
+    ),
 )

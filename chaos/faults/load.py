@@ -45,13 +45,19 @@ FAULTS: Final = (
     Fault(
         "lag",
         "isolates a node until it needs a snapshot transfer",
-        "cut",
-        "one",
-        NEEDS_CUTS,
-        force_snapshot_transfer,
-        (1.0, 3.0),
+        kind="cut",
+        target="one",
+        needs=NEEDS_CUTS,
+        start=force_snapshot_transfer,
+        duration_s=(1.0, 3.0),
     ),
     Fault(
-        "move-leader", "transfers leadership", "load", "all", frozenset({"namespaces"}), transfer_leadership, (0.0, 1.0)
+        "move-leader",
+        "transfers leadership",
+        kind="load",
+        target="all",
+        needs=frozenset({"namespaces"}),
+        start=transfer_leadership,
+        duration_s=(0.0, 1.0),
     ),
 )

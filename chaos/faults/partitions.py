@@ -13,7 +13,7 @@ FLAP_S: Final = 0.2
 RESET_INTERVAL_S: Final = 0.5
 NEEDS_CUTS: Final = frozenset({"namespaces", "cuts"})
 NEEDS_SWITCH: Final = frozenset({"namespaces", "switch"})  # the user-space switch of machines/tapswitch.py
-MEGABIT_BYTES: Final = 125_000
+BYTES_PER_MEGABIT: Final = 125_000
 
 
 async def isolate(drill: FaultDrill, victims: list[str]) -> Undo:
@@ -114,7 +114,7 @@ def _traffic_shaping(**rule: float) -> Any:
 
         async def undo() -> None:
             for src, dst in links:
-                await drill.shape(src, dst, listener="all")
+                await drill.shape(src, dst, listener="all")  # removes the rule
 
         return undo
 
@@ -122,27 +122,69 @@ def _traffic_shaping(**rule: float) -> Any:
 
 
 FAULTS: Final = (
-    Fault("isolate-leader", "isolates the leader", "cut", "leader", NEEDS_CUTS, isolate),
-    Fault("isolate-minority", "isolates a minority", "cut", "minority", NEEDS_CUTS, isolate),
-    Fault("one-way-in", "blocks all traffic to a node", "cut", "one", NEEDS_CUTS, block_incoming),
-    Fault("one-way-out", "blocks all traffic from a node", "cut", "one", NEEDS_CUTS, block_outgoing),
-    Fault("chain", "connects only neighbours (n1-n2-n3)", "cut", "all", NEEDS_CUTS, connect_as_chain),
-    Fault("ring", "each node sees a different majority", "cut", "all", NEEDS_CUTS, connect_as_ring),
-    Fault("flap", "disconnects and reconnects a node every 200 ms", "cut", "one", NEEDS_CUTS, flap_links),
-    Fault("resets", "resets TCP connections", "cut", "all", NEEDS_CUTS, reset_connections),
+    Fault("isolate-leader", "isolates the leader", kind="cut", target="leader", needs=NEEDS_CUTS, start=isolate),
+    Fault("isolate-minority", "isolates a minority", kind="cut", target="minority", needs=NEEDS_CUTS, start=isolate),
     Fault(
-        "delay", "50 ± 20 ms on every link", "link", "all", NEEDS_SWITCH, _traffic_shaping(delay_ms=50, jitter_ms=20)
+        "one-way-in", "blocks all traffic to a node", kind="cut", target="one", needs=NEEDS_CUTS, start=block_incoming
     ),
-    Fault("lossy", "drops 10% of all packets", "link", "all", NEEDS_SWITCH, _traffic_shaping(loss=0.1)),
+    Fault(
+        "one-way-out",
+        "blocks all traffic from a node",
+        kind="cut",
+        target="one",
+        needs=NEEDS_CUTS,
+        start=block_outgoing,
+    ),
+    Fault(
+        "chain",
+        "connects only neighbours (n1-n2-n3)",
+        kind="cut",
+        target="all",
+        needs=NEEDS_CUTS,
+        start=connect_as_chain,
+    ),
+    Fault(
+        "ring", "each node sees a different majority", kind="cut", target="all", needs=NEEDS_CUTS, start=connect_as_ring
+    ),
+    Fault(
+        "flap",
+        "disconnects and reconnects a node every 200 ms",
+        kind="cut",
+        target="one",
+        needs=NEEDS_CUTS,
+        start=flap_links,
+    ),
+    Fault("resets", "resets TCP connections", kind="cut", target="all", needs=NEEDS_CUTS, start=reset_connections),
+    Fault(
+        "delay",
+        "50 ± 20 ms on every link",
+        kind="link",
+        target="all",
+        needs=NEEDS_SWITCH,
+        start=_traffic_shaping(delay_ms=50, jitter_ms=20),
+    ),
+    Fault(
+        "lossy",
+        "drops 10% of all packets",
+        kind="link",
+        target="all",
+        needs=NEEDS_SWITCH,
+        start=_traffic_shaping(loss=0.1),
+    ),
     Fault(
         "duplicate-reorder",
         "duplicates and reorders packets",
-        "link",
-        "all",
-        NEEDS_SWITCH,
-        _traffic_shaping(duplicate=0.2, reorder=0.3, delay_ms=8, jitter_ms=6),
+        kind="link",
+        target="all",
+        needs=NEEDS_SWITCH,
+        start=_traffic_shaping(duplicate=0.2, reorder=0.3, delay_ms=8, jitter_ms=6),
     ),
     Fault(
-        "slow-link", "1 Mbit/s to and from a node", "link", "one", NEEDS_SWITCH, _traffic_shaping(rate=MEGABIT_BYTES)
+        "slow-link",
+        "1 Mbit/s to and from a node",
+        kind="link",
+        target="one",
+        needs=NEEDS_SWITCH,
+        start=_traffic_shaping(rate=BYTES_PER_MEGABIT),
     ),
 )

@@ -48,7 +48,7 @@ async def shut_down(drill: FaultDrill, victims: list[str]) -> Undo:
     return undo
 
 
-async def stop(drill: FaultDrill, victims: list[str]) -> Undo:
+async def pause(drill: FaultDrill, victims: list[str]) -> Undo:
     """Pauses the nodes with SIGSTOP."""
     for victim in victims:
         await drill.pause(victim)
@@ -116,27 +116,54 @@ async def skew_clocks(drill: FaultDrill, victims: list[str]) -> Undo:
 
 
 FAULTS: Final = (
-    Fault("kill", "SIGKILL", "process", "minority", NEEDS_NAMESPACES, kill, (0.3, 3.0)),
+    Fault(
+        "kill", "SIGKILL", kind="process", target="minority", needs=NEEDS_NAMESPACES, start=kill, duration_s=(0.3, 3.0)
+    ),
     Fault(
         "kill-storm",
         "SIGKILL at random points in startup",
-        "process",
-        "minority",
-        NEEDS_NAMESPACES,
-        kill_repeatedly,
-        (0.1, 1.0),
+        kind="process",
+        target="minority",
+        needs=NEEDS_NAMESPACES,
+        start=kill_repeatedly,
+        duration_s=(0.1, 1.0),
     ),
-    Fault("retire", "SIGTERM", "process", "minority", NEEDS_NAMESPACES, shut_down, (0.3, 2.0)),
-    Fault("kill-all", "SIGKILL to all nodes at once", "process", "all", NEEDS_NAMESPACES, kill_all, (0.1, 1.0)),
-    Fault("stop", "SIGSTOP", "process", "minority", NEEDS_NAMESPACES, stop),
+    Fault(
+        "retire",
+        "SIGTERM",
+        kind="process",
+        target="minority",
+        needs=NEEDS_NAMESPACES,
+        start=shut_down,
+        duration_s=(0.3, 2.0),
+    ),
+    Fault(
+        "kill-all",
+        "SIGKILL to all nodes at once",
+        kind="process",
+        target="all",
+        needs=NEEDS_NAMESPACES,
+        start=kill_all,
+        duration_s=(0.1, 1.0),
+    ),
+    Fault("stop", "SIGSTOP", kind="process", target="minority", needs=NEEDS_NAMESPACES, start=pause),
     Fault(
         "freeze",
         "freezes nodes through their control group",
-        "process",
-        "minority",
-        NEEDS_NAMESPACES | {"freeze"},
-        freeze,
+        kind="process",
+        target="minority",
+        needs=NEEDS_NAMESPACES | {"freeze"},
+        start=freeze,
     ),
-    Fault("cpu-quota", "limits a node to 10% of a CPU", "process", "one", NEEDS_NAMESPACES | {"cpu"}, limit_cpu),
-    Fault("clock", "wall clocks x2, x0.5, an hour off", "clock", "all", NEEDS_SHIM, skew_clocks),
+    Fault(
+        "cpu-quota",
+        "limits a node to 10% of a CPU",
+        kind="process",
+        target="one",
+        needs=NEEDS_NAMESPACES | {"cpu"},
+        start=limit_cpu,
+    ),
+    Fault(
+        "clock", "wall clocks x2, x0.5, an hour off", kind="clock", target="all", needs=NEEDS_SHIM, start=skew_clocks
+    ),
 )

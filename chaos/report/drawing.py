@@ -1,6 +1,7 @@
 """Plots a run as one SVG: leaders, faults and their victims, the lag of each node, and the clients' results.
 
 All lanes share the time axis. Bars and lines have titles, which a browser shows as tooltips.
+A *window* is one round of faults, recovery and checks.
 """
 
 from __future__ import annotations
@@ -10,13 +11,14 @@ from collections.abc import Iterable, Sequence
 from html import escape
 from typing import Final
 
-from lastgood_server.chaos.report.reading import RunRecord, TimeSpan
+from lastgood_server.chaos.report.reading import OUTCOME_UNKNOWN, RunRecord, TimeSpan
 from lastgood_server.chaos.timeline import SERVICE
 
 WIDTH: Final = 1180
 LEFT_MARGIN: Final = 92
 RIGHT_MARGIN: Final = 12
 LANE_HEIGHT: Final = 42
+LEADER_BAR_HEIGHT: Final = 16
 PLOT_HEIGHT: Final = 110
 PLOT_GAP: Final = 26
 CHAR_WIDTH: Final = 6.2
@@ -32,12 +34,12 @@ NODE_COLOURS: Final = (
     "#3a9a98",
     "#c2608f",
 )
-OUTCOME_COLOURS: Final = {"ok": "#4f9d55", "fail": "#c9a227", "info": "#c4453c"}
+OUTCOME_COLOURS: Final = {"ok": "#4f9d55", "fail": "#c9a227", OUTCOME_UNKNOWN: "#c4453c"}
 FAULT_ROWS: Final = 3  # the rows within a lane, for faults that overlap in time
 
 
-class Drawing:
-    """Draws the lanes and plots of a run from top to bottom. `text` is the resulting SVG element."""
+class TimelineChart:
+    """Draws the lanes and plots of a run from top to bottom. `svg` is the resulting SVG element."""
 
     def __init__(self, run: RunRecord) -> None:
         self._run = run
@@ -56,7 +58,7 @@ class Drawing:
         self._draw_time_axis()
 
     @property
-    def text(self) -> str:
+    def svg(self) -> str:
         height = round(self._y + 8)
         bands = "".join(self._window_bands(height - 30))
         return (
@@ -83,12 +85,14 @@ class Drawing:
         self._draw_label("leader", LANE_HEIGHT / 3)
         for span in self._run.leaders:
             text = f"{span.label} leads, {span.detail}, {span.start:.1f} to {span.stop:.1f} s"
-            self._draw_rect(span.start, span.stop, self._y, 16, self._node_colours.get(span.label, "#888"), text)
+            self._draw_rect(
+                span.start, span.stop, self._y, LEADER_BAR_HEIGHT, self._node_colours.get(span.label, "#888"), text
+            )
             width = self._x_at(span.stop) - self._x_at(span.start)
             captions = [name for name in (f"{span.label}, {span.detail}", span.label) if CHAR_WIDTH * len(name) < width]
             if captions:
                 self._draw_text(self._x_at(span.start) + 3, self._y + 11, captions[0], "tiny")
-        self._y += 16 + 8
+        self._y += LEADER_BAR_HEIGHT + 8
 
     def _draw_node_lane(self, node: str) -> None:
         self._draw_label(node, LANE_HEIGHT / 2, self._node_colours.get(node))
@@ -121,9 +125,9 @@ class Drawing:
         self._y += PLOT_HEIGHT + PLOT_GAP
 
     def _draw_load_plot(self) -> None:
-        loads = self._run.loads
+        loads = self._run.load_samples
         maximum = max((sum(row["outcomes"].values()) for row in loads), default=0)
-        self._draw_frame("operations/s", maximum, log=False)
+        self._draw_frame("operations/s", maximum, log_scale=False)
         baseline_y = self._y + PLOT_HEIGHT
         for previous_row, row in zip([None, *loads], loads, strict=False):
             start = previous_row["at"] if previous_row else max(0.0, row["at"] - 1)
@@ -137,14 +141,14 @@ class Drawing:
         self._y += PLOT_HEIGHT + PLOT_GAP
 
     def _draw_latency_plot(self) -> None:
-        maximum = max((row["max_ms"] or 0 for row in self._run.loads), default=0)
+        maximum = max((row["max_ms"] or 0 for row in self._run.load_samples), default=0)
         self._draw_frame("latency (ms)", maximum)
         self._draw_legend(LATENCY_COLOURS)
         for label, colour in LATENCY_COLOURS.items():
             name = f"{label}_ms"
             points = [
                 None if row[name] is None else (row["at"], _log_scale(row[name]) / max(_log_scale(maximum), 1e-9))
-                for row in self._run.loads
+                for row in self._run.load_samples
             ]
             self._draw_line(points, colour, label)
         self._y += PLOT_HEIGHT + 4
@@ -162,10 +166,10 @@ class Drawing:
     def _x_at(self, time_s: float) -> float:
         return LEFT_MARGIN + (WIDTH - LEFT_MARGIN - RIGHT_MARGIN) * min(time_s, self._run.seconds) / self._run.seconds
 
-    def _draw_frame(self, label: str, maximum: float, *, log: bool = True) -> None:
+    def _draw_frame(self, label: str, maximum: float, *, log_scale: bool = True) -> None:
         self._draw_label(label, 10)
         self._draw_text(LEFT_MARGIN - 6, self._y + 24, f"{maximum:,.0f}", "bound")
-        self._draw_text(LEFT_MARGIN - 6, self._y + PLOT_HEIGHT, "0, log scale" if log else "0", "bound")
+        self._draw_text(LEFT_MARGIN - 6, self._y + PLOT_HEIGHT, "0, log scale" if log_scale else "0", "bound")
         width = WIDTH - LEFT_MARGIN - RIGHT_MARGIN
         self._elements.append(
             f'<rect class="frame" x="{LEFT_MARGIN}" y="{self._y:.1f}" width="{width}" height="{PLOT_HEIGHT}"/>'

@@ -6,8 +6,8 @@ from collections.abc import Iterable, Sequence
 from html import escape
 from typing import Any, Final
 
-from lastgood_server.chaos.report.drawing import Drawing
-from lastgood_server.chaos.report.reading import RunRecord
+from lastgood_server.chaos.report.drawing import TimelineChart
+from lastgood_server.chaos.report.reading import OUTCOME_UNKNOWN, RunRecord
 from lastgood_server.chaos.verdict.titles import title_of
 
 STYLE: Final = """
@@ -53,6 +53,7 @@ def render(run: RunRecord) -> str:
     passed = bool(summary["holds"])
     css_class = "holds" if passed else "broken"
     verdict = "HOLDS" if passed else "DOES NOT HOLD"
+    reproduce_command = summary["again"]
     return "\n".join(
         (
             '<!doctype html><html lang="en"><head><meta charset="utf-8">',
@@ -60,10 +61,10 @@ def render(run: RunRecord) -> str:
             f"<title>{escape(title)}: {verdict}</title><style>{STYLE}</style></head><body>",
             f'<h1>{escape(title)} <span class="verdict {css_class}">{verdict}</span></h1>',
             f"<p>{summary['nodes']} nodes, {summary['seconds']:.1f} s. "
-            f"Reproduce: <code>{escape(summary['again'])}</code></p>",
+            f"Reproduce: <code>{escape(reproduce_command)}</code></p>",
             _findings_section(summary["findings"]),
             f'<h2>Timeline</h2><div class="legend">{_legend()}</div>',
-            f'<div class="scroll">{Drawing(run).text}</div>',
+            f'<div class="scroll">{TimelineChart(run).svg}</div>',
             _faults_section(run),
             _operations_section(run),
             _notes_section(run),
@@ -105,6 +106,7 @@ def _findings_section(findings: list[dict[str, Any]]) -> str:
 
 
 def _faults_section(run: RunRecord) -> str:
+    """Lists the *windows* (rounds of faults, recovery and checks), or the individual faults if there are none."""
     if not run.windows:
         spans = [
             (round(span.start, 1), round(span.stop - span.start, 1), span.label, span.detail) for span in run.faults
@@ -125,13 +127,16 @@ def _faults_section(run: RunRecord) -> str:
 
 
 def _operations_section(run: RunRecord) -> str:
-    if not run.outcomes:
+    if not run.outcome_counts:
         return ""
-    kinds = sorted({kind for kind, _ in run.outcomes})
-    rows = [(kind, *(run.outcomes[kind, outcome] for outcome in ("ok", "fail", "info"))) for kind in kinds]
+    kinds = sorted({kind for kind, _ in run.outcome_counts})
+    rows = [
+        (kind, *(run.outcome_counts[kind, outcome] for outcome in ("ok", "fail", OUTCOME_UNKNOWN))) for kind in kinds
+    ]
+    # "called" is the start time and "took" the latency, both in seconds.
     slowest_rows = [
         (round(op["called"], 2), round(1000 * op["took"], 1), op["kind"], op["space"], op["node"], op["attempts"])
-        for op in run.slowest
+        for op in run.slowest_ops
     ]
     return (
         "<h2>Operations</h2>"
@@ -145,5 +150,5 @@ def _notes_section(run: RunRecord) -> str:
     summary = run.summary
     notes = [(title_of(name), text) for name, text in summary["notes"].items()]
     rows = [*notes, *((f"skipped on this machine: {name}", reason) for name, reason in summary["missing"].items())]
-    events = [(round(time_s, 1), text) for time_s, text in run.notes]
+    events = [(round(time_s, 1), text) for time_s, text in run.events]
     return "<h2>Notes</h2>" + _table(("", ""), rows) + "<h2>Event log</h2>" + _table(("time (s)", ""), events)

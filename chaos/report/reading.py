@@ -12,8 +12,10 @@ from typing import Any, Final
 from lastgood_server.chaos.verdict.titles import title_of
 
 FORMAT: Final = 1
-SAME_TIME_S: Final = 0.05  # the links of one fault are recorded one after another
+SIMULTANEOUS_WITHIN_S: Final = 0.05  # the links of one fault are recorded one after another
 SLOWEST_OPS_MAX: Final = 20
+SLOWEST_CANDIDATES_MAX: Final = 50 * SLOWEST_OPS_MAX  # The candidates are sorted and trimmed beyond this number.
+OUTCOME_UNKNOWN: Final = "info"  # The operation may or may not have taken effect.
 
 
 class InvalidRunDirectory(Exception):
@@ -55,11 +57,13 @@ class RunRecord:
     leaders: list[TimeSpan]
     windows: list[FaultWindow]
     samples: list[dict[str, Any]]  # the status of the nodes, once a second
-    loads: list[dict[str, Any]]  # the clients' throughput and latency, once a second
-    notes: list[tuple[float, str]]
-    outcomes: Counter[tuple[str, str]] = field(default_factory=Counter)  # by (kind, outcome)
-    unknown_at: list[float] = field(default_factory=list)  # the call times of operations with an unknown outcome
-    slowest: list[dict[str, Any]] = field(default_factory=list)
+    load_samples: list[dict[str, Any]]  # the clients' throughput and latency, once a second
+    events: list[tuple[float, str]]
+    outcome_counts: Counter[tuple[str, str]] = field(default_factory=Counter)  # by (kind, outcome)
+    unknown_outcome_times: list[float] = field(
+        default_factory=list
+    )  # the call times of operations with an unknown outcome
+    slowest_ops: list[dict[str, Any]] = field(default_factory=list)  # history rows, with the latency under "took"
 
 
 def read_run(directory: Path) -> RunRecord:
@@ -89,8 +93,8 @@ def read_run(directory: Path) -> RunRecord:
         leaders=_leader_spans(rows, seconds),
         windows=_windows(rows, seconds),
         samples=samples,
-        loads=[row for row in rows if row["kind"] == "load"],
-        notes=[(row["at"], row["text"]) for row in rows if row["kind"] == "note"],
+        load_samples=[row for row in rows if row["kind"] == "load"],
+        events=[(row["at"], row["text"]) for row in rows if row["kind"] == "note"],
     )
     _add_history(run, directory / "history.jsonl")
     return run
@@ -128,7 +132,7 @@ def _merge_isolations(spans: list[TimeSpan], samples: list[dict[str, Any]]) -> l
     merged: list[TimeSpan] = []
     batches: list[list[TimeSpan]] = []
     for span in spans:
-        if span.label == "cut-off" and span.detail == span.lane:
+        if span.label == "cut-off" and span.detail == span.lane:  # The target is a node, not a link.
             merged.append(_isolation(span, span.lane))
         elif span.label not in ("cut", "cut-off", "flapping"):
             merged.append(span)
@@ -145,7 +149,7 @@ def _merge_isolations(spans: list[TimeSpan], samples: list[dict[str, Any]]) -> l
 
 
 def _are_simultaneous(first: TimeSpan, second: TimeSpan) -> bool:
-    return max(abs(first.start - second.start), abs(first.stop - second.stop)) <= SAME_TIME_S
+    return max(abs(first.start - second.start), abs(first.stop - second.stop)) <= SIMULTANEOUS_WITHIN_S
 
 
 def _links_of(node: str, members: Iterable[str]) -> set[str]:
@@ -211,14 +215,14 @@ def _add_history(run: RunRecord, path: Path) -> None:
                 op = json.loads(line)
             except ValueError:
                 break
-            run.outcomes[op["kind"], op["outcome"]] += 1
-            if op["outcome"] == "info":
-                run.unknown_at.append(op["called"])
+            run.outcome_counts[op["kind"], op["outcome"]] += 1
+            if op["outcome"] == OUTCOME_UNKNOWN:
+                run.unknown_outcome_times.append(op["called"])
             elif op["outcome"] == "ok" and op["returned"] is not None:
                 slowest.append((op["returned"] - op["called"], op))
-                if len(slowest) > 50 * SLOWEST_OPS_MAX:
+                if len(slowest) > SLOWEST_CANDIDATES_MAX:
                     slowest = _keep_slowest(slowest)
-    run.slowest = [{**op, "took": latency_s} for latency_s, op in _keep_slowest(slowest)]
+    run.slowest_ops = [{**op, "took": latency_s} for latency_s, op in _keep_slowest(slowest)]
 
 
 def _keep_slowest(timed_ops: list[tuple[float, dict[str, Any]]]) -> list[tuple[float, dict[str, Any]]]:

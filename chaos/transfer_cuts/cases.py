@@ -2,6 +2,8 @@
 
 The tests and `lastgood chaos run transfer-partition` check the cost against limits. `python -m benchmarks transfer`
 prints the measurements.
+
+A *cut* is a temporary network partition, and `follower.victim` is the ID of the receiving node.
 """
 
 from __future__ import annotations
@@ -19,7 +21,7 @@ FLAP_S: Final = 0.2
 FLAP_COUNT: Final = 6
 RESUME_S_MAX: Final = 5.0  # from the end of a fault to the next byte
 RECOVERED_RATE_FRACTION: Final = 0.9  # the fraction of its earlier rate that a resumed transfer must reach
-TRANSFER_LISTENERS: Final = ("bulk",)
+TRANSFER_LISTENERS: Final = ("bulk",)  # the name of the port that carries snapshot transfers
 
 
 @dataclass(frozen=True)

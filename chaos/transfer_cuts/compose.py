@@ -38,10 +38,12 @@ SECRETS_DIRECTORY: Final = "/etc/lastgood/secrets"
 CREDENTIAL_FILES: Final = ("ca.pem", "admin.token")
 TRANSFER_PORT: Final = "7821"
 CHAIN: Final = "DOCKER-USER"
+DESTINATION_COLUMN: Final = 8  # in the output of `iptables -nvxL`
 PACKET_HEADER_BYTES: Final = 52  # the IP and TCP headers, with the timestamp option
 CHUNK_BYTES: Final = 256 * 1024
-LINK_RATE: Final = 6 * MIB  # bytes per second, as configured in deploy/compose/partition.yml
-SILENT_S_MAX: Final = 30.0
+WRITE_ATTEMPTS_MAX: Final = 20
+LINK_BYTES_PER_S: Final = 6 * MIB  # as configured in deploy/compose/partition.yml
+CUT_S_MAX: Final = 30.0
 DRAIN_S: Final = 1.0  # the time for data in flight to arrive after a cut
 TIMEOUT_S: Final = 120.0
 RESUME_S_MAX: Final = 5.0  # from the end of the cut to the next byte
@@ -63,20 +65,20 @@ def missing_requirement() -> str:
     for tool in ("docker", "iptables"):
         if shutil.which(tool) is None:
             return f"no {tool}"
-    if _exit_status("docker", "info"):
+    if _run_for_exit_status("docker", "info"):
         return "the Docker engine does not respond"
-    if _exit_status(*compose_command(), "version"):
+    if _run_for_exit_status(*compose_command(), "version"):
         return "no docker compose"
-    if _exit_status("docker", "image", "inspect", IMAGE):
+    if _run_for_exit_status("docker", "image", "inspect", IMAGE):
         return f"no image {IMAGE}: docker build -t {IMAGE} ."
     return ""
 
 
-def _exit_status(*command: str) -> int:
+def _run_for_exit_status(*command: str) -> int:
     return subprocess.run(command, cwd=ROOT, capture_output=True, check=False).returncode
 
 
-def _run(*command: str) -> str:
+def _run_for_output(*command: str) -> str:
     """Runs a command and returns its output. Raises RuntimeError if it fails."""
     process = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=180, check=False)
     if process.returncode:
@@ -94,9 +96,10 @@ class TransferFirewall:
         self._installed_rules: list[list[str]] = []
 
     def _run_iptables(self, verb: str, match: Sequence[str], target: str) -> None:
-        _run("iptables", "-w", verb, CHAIN, *match, "-j", target)
+        _run_for_output("iptables", "-w", verb, CHAIN, *match, "-j", target)
 
     def start_counting(self) -> None:
+        """Adds rules that let the traffic pass, because iptables counts the bytes that match each rule."""
         for match in self._matches:
             self._run_iptables("-I", match, "RETURN")
             self._installed_rules.append([*match, "-j", "RETURN"])
@@ -108,24 +111,24 @@ class TransferFirewall:
 
     def heal(self) -> None:
         for rule in [rule for rule in self._installed_rules if rule[-1] == "DROP"]:
-            _run("iptables", "-w", "-D", CHAIN, *rule)
+            _run_for_output("iptables", "-w", "-D", CHAIN, *rule)
             self._installed_rules.remove(rule)
 
     def clear(self) -> None:
         for rule in self._installed_rules:
             with suppress(RuntimeError):
-                _run("iptables", "-w", "-D", CHAIN, *rule)
+                _run_for_output("iptables", "-w", "-D", CHAIN, *rule)
         self._installed_rules.clear()
 
     def passed_bytes(self) -> int:
         """Returns the number of TCP payload bytes that have passed the firewall since `start_counting`."""
         payload_bytes = 0
-        for line in _run("iptables", "-w", "-nvxL", CHAIN).splitlines():
+        for line in _run_for_output("iptables", "-w", "-nvxL", CHAIN).splitlines():
             columns = line.split()
-            if len(columns) <= 8:
+            if len(columns) <= DESTINATION_COLUMN:
                 continue
             packet_count, byte_count, target = columns[:3]
-            destination = columns[8]
+            destination = columns[DESTINATION_COLUMN]
             if target == "RETURN" and destination == self._receiver and TRANSFER_PORT in line:
                 payload_bytes += int(byte_count) - PACKET_HEADER_BYTES * int(packet_count)
         return payload_bytes
@@ -134,23 +137,24 @@ class TransferFirewall:
 @contextmanager
 def running_containers() -> Iterator[None]:
     """Starts the containers with empty volumes, and removes both at the end of the block."""
-    _exit_status(*compose_command(), "down", "-v", "--remove-orphans")
+    _run_for_exit_status(*compose_command(), "down", "-v", "--remove-orphans")
     try:
-        _run(*compose_command(), "up", "-d", "--no-build")
+        _run_for_output(*compose_command(), "up", "-d", "--no-build")
         yield
     finally:
-        _exit_status(*compose_command(), "down", "-v")
+        _run_for_exit_status(*compose_command(), "down", "-v")
 
 
 def _container_id(node: str) -> str:
-    return _run(*compose_command(), "ps", "-q", "-a", node) or f"{PROJECT}_{node}_1"
+    return _run_for_output(*compose_command(), "ps", "-q", "-a", node) or f"{PROJECT}_{node}_1"
 
 
 @contextmanager
 def _client_credentials() -> Iterator[Secrets]:
     """Yields the credentials that the containers made for their clients."""
     ca, token = (
-        _run("docker", "exec", _container_id("n1"), "cat", f"{SECRETS_DIRECTORY}/{name}") for name in CREDENTIAL_FILES
+        _run_for_output("docker", "exec", _container_id("n1"), "cat", f"{SECRETS_DIRECTORY}/{name}")
+        for name in CREDENTIAL_FILES
     )
     with tempfile.NamedTemporaryFile("w") as file:
         file.write(ca)
@@ -160,7 +164,7 @@ def _client_credentials() -> Iterator[Secrets]:
 
 def _ip_address(node: str) -> str:
     template = "{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}"
-    return _run("docker", "inspect", "-f", template, _container_id(node))
+    return _run_for_output("docker", "inspect", "-f", template, _container_id(node))
 
 
 async def _wait_until_ready(client: SingleAttemptClient, nodes: Sequence[str]) -> None:
@@ -178,7 +182,7 @@ async def _write_random_data(client: SingleAttemptClient, nodes: Sequence[str], 
     await client.put(nodes[0], "/v1/spaces/fill", {})
     for offset in range(0, size, CHUNK_BYTES):
         body = {"writes": [{"offset": offset, "data": rng.randbytes(CHUNK_BYTES)}]}
-        for attempt in range(20):
+        for attempt in range(WRITE_ATTEMPTS_MAX):
             response = await client.post(nodes[attempt % 2], "/v1/spaces/fill/tx", body, key=f"f{offset}")
             if response.outcome == "ok":
                 break
@@ -196,16 +200,16 @@ async def run_experiment(seconds: float, trust: Secrets) -> list[Finding]:
         victim = next(node for node in NODE_URLS if node != status["leader"])
         others = [node for node in NODE_URLS if node != victim]
         print(f"{victim} is stopped until the log that it needs is gone", flush=True)
-        _run("docker", "stop", _container_id(victim))
-        await _write_random_data(client, others, int(LINK_RATE * half_s))
+        _run_for_output("docker", "stop", _container_id(victim))
+        await _write_random_data(client, others, int(LINK_BYTES_PER_S * half_s))
         workload = Workload(client, seed=1, shape=WorkloadShape(clients=6, think_s=0.05))
         await workload.prepare()
         workload_task = asyncio.create_task(workload.run())
-        _run("docker", "start", _container_id(victim))
+        _run_for_output("docker", "start", _container_id(victim))
         firewall = TransferFirewall([_ip_address(node) for node in others], _ip_address(victim))
         try:
             firewall.start_counting()
-            return await _interrupt_transfer(client, workload, firewall, victim, min(half_s, SILENT_S_MAX))
+            return await _interrupt_transfer(client, workload, firewall, victim, min(half_s, CUT_S_MAX))
         finally:
             firewall.clear()
             workload.stop()
@@ -232,33 +236,33 @@ async def _wait_for_progress(
 
 
 async def _interrupt_transfer(
-    client: SingleAttemptClient, workload: Workload, firewall: TransferFirewall, victim: str, silent_s: float
+    client: SingleAttemptClient, workload: Workload, firewall: TransferFirewall, victim: str, cut_s: float
 ) -> list[Finding]:
-    """Cuts the victim's transfer halfway for `silent_s`, and checks that it resumes afterwards."""
-    await _wait_for_progress(client, victim, 0.5)
+    """Cuts the victim's transfer halfway for `cut_s`, and checks that it resumes afterwards."""
+    await _wait_for_progress(client, victim, fraction=0.5)
     await asyncio.to_thread(firewall.cut)
-    print(f"transfer links towards {victim} are silent for {silent_s:g} s", flush=True)
+    print(f"transfer links towards {victim} are silent for {cut_s:g} s", flush=True)
     await asyncio.sleep(DRAIN_S)
 
-    stalled_transfer = await _wait_for_progress(client, victim, 0)
+    stalled_transfer = await _wait_for_progress(client, victim, fraction=0)
     bytes_before = await asyncio.to_thread(firewall.passed_bytes)
     writes_before = workload.acknowledged_writes
-    await asyncio.sleep(silent_s)
+    await asyncio.sleep(cut_s)
     bytes_during_cut = await asyncio.to_thread(firewall.passed_bytes) - bytes_before
     writes_during_cut = workload.acknowledged_writes - writes_before
 
     await asyncio.to_thread(firewall.heal)
     healed_at = time.monotonic()
-    await _wait_for_progress(client, victim, 0, above_bytes=stalled_transfer["done_bytes"])
+    await _wait_for_progress(client, victim, fraction=0, above_bytes=stalled_transfer["done_bytes"])
     first_byte_s = time.monotonic() - healed_at
-    transfer = await _wait_for_progress(client, victim, 1)
+    transfer = await _wait_for_progress(client, victim, fraction=1)
     resent_bytes = transfer["resent_bytes"]
     has_resumed = transfer["id"] == stalled_transfer["id"] and transfer["resumes"] > 0
     return [
         Finding("the partition blocks all data", bytes_during_cut == 0, f"{bytes_during_cut:,} bytes"),
         Finding("the other nodes accept writes", writes_during_cut > 0, f"{writes_during_cut} writes meanwhile"),
         Finding("it goes on soon", first_byte_s <= RESUME_S_MAX, f"first byte after {first_byte_s:.1f} s"),
-        Finding("little is sent twice", resent_bytes <= resent_bytes_max(transfer, 1), f"{resent_bytes:,} bytes"),
+        Finding("little is sent twice", resent_bytes <= resent_bytes_max(transfer, cuts=1), f"{resent_bytes:,} bytes"),
         Finding("it is the same transfer", has_resumed, f"{transfer['resumes']} resumes"),
     ]
 

@@ -28,12 +28,13 @@ from lastgood_server.node.apply.applier import Applier
 from lastgood_server.node.rollback.revert import Reverter
 from lastgood_server.wal.disk import install_file
 
-POISON_SPACE: Final = "poison"
+POISON_SPACE: Final = "poison"  # A change to this space triggers the bug.
 CLIENT_COUNT: Final = 3
 STEP_S: Final = 0.1
 RESPONSE_TIMEOUT_S: Final = 2.0
 RUN_TIMEOUT_S: Final = 90.0
 NEW_NODE: Final = "n9"
+RETRYABLE_STATUSES: Final = (429, 503, 504)
 
 
 def run_apply_bug(
@@ -46,8 +47,8 @@ def run_apply_bug(
     confirmation of some members), or `copy` (a snapshot transfer from a healthy node).
     """
     rng = random.Random(f"apply/{seed}/{faulty_count}")
-    sizes = rng.choice([KEEPS_LOG, COMPACTS_LOG])
-    scenario = replace(Scenario(node_count=nodes, key_ttl_ms=600_000, heartbeat_ms=100, timer_s=0.02), **sizes)
+    log_settings = rng.choice([KEEPS_LOG, COMPACTS_LOG])
+    scenario = replace(Scenario(node_count=nodes, key_ttl_ms=600_000, heartbeat_ms=100, timer_s=0.02), **log_settings)
     with World(scenario, seed, loud=loud) as world, Patches() as patches:
         run = world.watch = ApplyBugRun(world, rng, at_deadline)
         run.plant(patches, {NEW_NODE, *rng.sample(world.names, faulty_count)})
@@ -66,7 +67,7 @@ class ApplyBugRun(Watch):
     def __init__(self, world: World, rng: random.Random, at_deadline: bool) -> None:
         self._world = world
         self._rng = rng
-        self._at_deadline = at_deadline
+        self._is_bug_in_rollback = at_deadline
         self.halt_indexes: set[int] = set()  # the log indexes at which nodes have halted
         self.resolution = ""
         self.last_response: object = None
@@ -96,7 +97,7 @@ class ApplyBugRun(Watch):
             fail_if_faulty()
             return rollback
 
-        if self._at_deadline:
+        if self._is_bug_in_rollback:
             roll_back = patches.set(Reverter, "to_snapshot", roll_back_then_fail)
         else:
             apply_small_writes = patches.set(Applier, "_small", write_then_fail)
@@ -130,7 +131,7 @@ class ApplyBugRun(Watch):
 
     def _send_write(self, space: str, offset: int, continuously: bool) -> None:
         def on_response(response: Any) -> None:
-            if response is None or response.status in (429, 503, 504):
+            if response is None or response.status in RETRYABLE_STATUSES:
                 self._world.after(STEP_S, self._send_write, space, offset, continuously)
                 return
             if response.status != 200 and response.body["code"] != "skipped":
@@ -169,7 +170,7 @@ class ApplyBugRun(Watch):
             yield from self._retry_until_success("putSpace", space=space)
         for _ in range(CLIENT_COUNT):
             self._start_write("room", continuously=True)
-        if self._at_deadline:
+        if self._is_bug_in_rollback:
             yield from self._retry_until_success(
                 "openUpdate", space=POISON_SPACE, label="v2", deadline_s=1, idempotency_key="v2"
             )
@@ -214,11 +215,12 @@ class ApplyBugRun(Watch):
             if body.get("action") in ("skip", "skipped_before"):
                 self.resolution = "skip without" if excluded_members else "skip"
                 reported_labels = [update["label"] for update in body["not_rolled_back"]]
-                expected_labels = ["v2"] if self._at_deadline else []
+                expected_labels = ["v2"] if self._is_bug_in_rollback else []
                 if reported_labels not in (expected_labels, [""]):
                     world.bad("the update is named", str(body))
             elif body.get("action") in ("copy", "none"):
                 self.resolution = "copy"
+            # A refusal lists the members that have "applied" the entry, or the "silent" ones, which did not respond.
             should_transfer = "applied" in body or (should_transfer and "silent" in body)
             # The "replayed" members have lost the halt file, or crashed before they reached the entry.
             excluded_members = [*excluded_members, *body.get("replayed", ())]
@@ -253,7 +255,7 @@ class ApplyBugRun(Watch):
             lost_offsets = {offset for offset in missing_offsets if index_by_offset[offset] not in abandoned_indexes}
             if lost_offsets:
                 self._world.bad("1 acknowledged", f"{name} has lost the writes {sorted(lost_offsets)} of {space}")
-            was_rolled_back = space == POISON_SPACE and self._at_deadline and self.resolution == "copy"
+            was_rolled_back = space == POISON_SPACE and self._is_bug_in_rollback and self.resolution == "copy"
             refused_offsets = stored_offsets - acked_offsets
             write_count = len(stored_offsets)
             if refused_offsets or read.lvc != write_count + was_rolled_back:

@@ -22,7 +22,7 @@ class SimServer:
         self._network = network
         self._life = life
         self._port = port
-        self.sockets = [self]
+        self.sockets = [self]  # It acts as its own socket, for `getsockname`.
 
     def getsockname(self) -> Address:
         return (self._life.name, self._port)
@@ -44,7 +44,7 @@ class SimTransport(asyncio.Transport):
         self._protocol = protocol
         self._high_water_bytes = 64 * 1024
         self._low_water_bytes = 16 * 1024
-        self._paused = False
+        self._is_writing_paused = False
         self._closing = False
         end.on_change = self._schedule_read
         end.on_drain = self._on_drain
@@ -89,16 +89,16 @@ class SimTransport(asyncio.Transport):
         except OSError as error:
             self._close_with(error)
             return
-        if not self._paused and self._end.in_flight_bytes > self._high_water_bytes:
-            self._paused = True
+        if not self._is_writing_paused and self._end.in_flight_bytes > self._high_water_bytes:
+            self._is_writing_paused = True
             self._protocol.pause_writing()
 
     def writelines(self, list_of_data: Any) -> None:
         self.write(b"".join(list_of_data))
 
     def _on_drain(self) -> None:
-        if self._paused and self._end.in_flight_bytes <= self._low_water_bytes:
-            self._paused = False
+        if self._is_writing_paused and self._end.in_flight_bytes <= self._low_water_bytes:
+            self._is_writing_paused = False
             self._loop.call_soon(self._protocol.resume_writing)
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:

@@ -8,6 +8,8 @@ from typing import Any, Final
 
 CLOCK_READ_S: Final = 0.00001  # cost of reading a clock; without it, code that spins until a deadline would never end
 READS_PER_EVENT_MAX: Final = 200_000  # A node that reads its clock more often is considered hung.
+START_UNIX_MS: Final = 1_700_000_000_000  # the true wall time at the start of every run
+NO_NODE: Final = "-"
 
 
 class BusyLoopDetected(Exception):
@@ -21,7 +23,7 @@ class Timeline:
         self.now = 0.0
         self.events = 0  # the number of events that have run
         self.wall_offset_ms = 0  # how far all wall clocks have been set forward
-        self.running = "-"  # the name of the node whose code is running, or "-"
+        self.running = NO_NODE  # the name of the node whose code is running
         # Each event is (due time, sequence number, callback, arguments).
         self._heap: list[tuple[float, int, Callable[..., Any], tuple[Any, ...]]] = []
         self._last_seq = 0
@@ -89,6 +91,4 @@ class NodeClock:
 
     def wall_ms(self) -> int:
         """Returns the node's Unix time, which may differ widely from that of other nodes."""
-        return (
-            int((self._wall_origin_s + self._timeline.now) * 1000) + self._timeline.wall_offset_ms + 1_700_000_000_000
-        )
+        return int((self._wall_origin_s + self._timeline.now) * 1000) + self._timeline.wall_offset_ms + START_UNIX_MS

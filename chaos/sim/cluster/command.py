@@ -22,7 +22,7 @@ from typing import Final, NamedTuple
 from lastgood_server.chaos.sim.cluster.fleet import run_fleet
 from lastgood_server.chaos.sim.cluster.plants import PLANTS
 from lastgood_server.chaos.sim.cluster.run import Verdict, run_seed
-from lastgood_server.chaos.sim.cluster.scenario import ARCHIVE_NODES, FOUNDER_COUNTS
+from lastgood_server.chaos.sim.cluster.scenario import ARCHIVE_NODE_COUNTS, FOUNDER_COUNTS
 from lastgood_server.chaos.sim.cluster.seeds import seed_range
 
 SUMMARY_COUNTERS: Final = (
@@ -40,6 +40,9 @@ SUMMARY_COUNTERS: Final = (
     "trades",
 )
 DETAILED_FAILURES_MAX: Final = 5
+PRINTED_VIOLATIONS_MAX: Final = 3  # per seed
+PRINTED_CHARS_MAX: Final = 600  # per violation
+PRINTED_SEEDS_MAX: Final = 50
 SIMULATOR_ERROR: Final = "simulator"  # the rule under which an exception in the simulator itself is reported
 SEEDS_PER_PROCESS: Final = 100
 
@@ -113,8 +116,8 @@ def run_seeds(jobs: list[ClusterJob], *, processes: int = 1) -> bool:
             failed_seeds.append(job.seed)
             failures_by_rule.update({invariant for _, invariant, _ in verdict.violations})
             if len(failed_seeds) <= DETAILED_FAILURES_MAX:
-                for at_s, invariant, text in verdict.violations[:3]:
-                    print(f"  seed {job.seed}: {invariant} at {at_s} s: {text[:600]}")
+                for at_s, invariant, text in verdict.violations[:PRINTED_VIOLATIONS_MAX]:
+                    print(f"  seed {job.seed}: {invariant} at {at_s} s: {text[:PRINTED_CHARS_MAX]}")
                 print(f"  again: {job.command}", flush=True)
             if job.plant is not None:
                 break
@@ -130,7 +133,7 @@ def run_seeds(jobs: list[ClusterJob], *, processes: int = 1) -> bool:
         flush=True,
     )
     if failed_seeds:
-        print(f"  violating seeds: {' '.join(map(str, failed_seeds[:50]))}", flush=True)
+        print(f"  violating seeds: {' '.join(map(str, failed_seeds[:PRINTED_SEEDS_MAX]))}", flush=True)
     return not failed_seeds
 
 
@@ -176,7 +179,7 @@ def main(argv: list[str] | None = None) -> int:
 
     def create_job(seed: int, nodes: int | None) -> ClusterJob:
         if arguments.archive:
-            default_nodes = ARCHIVE_NODES[seed % len(ARCHIVE_NODES)]
+            default_nodes = ARCHIVE_NODE_COUNTS[seed % len(ARCHIVE_NODE_COUNTS)]
         elif arguments.history:
             default_nodes = FOUNDER_COUNTS[seed % len(FOUNDER_COUNTS)]
         else:

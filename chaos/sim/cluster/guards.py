@@ -1,7 +1,7 @@
 """Patches that each remove one safety check of the consensus adapter, so that tests can show that it is necessary.
 
-Each function is named after the check that it removes. The product has no switches for these checks, and a removal
-lasts until the `Patches` are undone. S1 and S2 refer to the PySyncObj defects in docs/internals/raft.md.
+The product has no switches for these checks, and a removal lasts until the `Patches` are undone. The *engine* is
+PySyncObj. S1 and S2 refer to its defects in docs/internals/raft.md.
 """
 
 from __future__ import annotations
@@ -25,19 +25,19 @@ from lastgood_server.node.log.commands import configuration_of
 from lastgood_server.node.log.members import Configuration
 
 Removal: TypeAlias = Callable[[Patches], None]
-UNREACHABLE_INDEX: Final = 1 << 60
+UNREACHABLE_INDEX: Final = 1 << 60  # higher than any real log index
 
 
 # ---------------------------------------------------------------------- durability
-def barrier(patches: Patches) -> None:
+def send_before_durable(patches: Patches) -> None:
     """Sends votes and acknowledgements before they are durable."""
     queue = Wire._queue
     patches.set(Wire, "_queue", lambda self, peer, required_lsn, message: queue(self, peer, 0, message))
     # A power cut now loses acknowledged records, which the detector would treat as a disk fault.
-    rewind_detector(patches)
+    disable_rewind_detector(patches)
 
 
-def self_durable(patches: Patches) -> None:
+def count_leader_before_durable(patches: Patches) -> None:
     """Lets the leader count itself towards the quorum before the entry is durable on its own disk."""
     on_success = ReplicationFlow._on_success
 
@@ -48,10 +48,10 @@ def self_durable(patches: Patches) -> None:
 
     patches.set(ReplicationFlow, "_on_success", assume_durable)
     patches.set(CoreState, "visible_commit_index", lambda self: self.engine.commit)
-    rewind_detector(patches)
+    disable_rewind_detector(patches)
 
 
-def votes(patches: Patches) -> None:
+def keep_votes_in_memory(patches: Patches) -> None:
     """Keeps the term and the vote only in memory."""
 
     def set_in_memory_only(self: JournalAdapter, term: int, vote: str | None) -> None:
@@ -59,16 +59,16 @@ def votes(patches: Patches) -> None:
         self._vote = vote
 
     patches.set(JournalAdapter, "setCurrentTerm", set_in_memory_only)
-    rewind_detector(patches)
+    disable_rewind_detector(patches)
 
 
-def rewind_detector(patches: Patches) -> None:
+def disable_rewind_detector(patches: Patches) -> None:
     """Lets a node vote and acknowledge even if its journal has lost records that other nodes remember."""
     patches.set(RewindDetector, "on_witness", lambda self, peer, message: None)
 
 
 # ---------------------------------------------------------------------- the log
-def lazy_truncate(patches: Patches) -> None:
+def truncate_without_conflict(patches: Patches) -> None:
     """Lets the engine truncate everything after prevLogIdx, even if no terms conflict (S2)."""
     deliver = ConsensusCore.deliver_append
 
@@ -81,7 +81,7 @@ def lazy_truncate(patches: Patches) -> None:
     patches.set(ConsensusCore, "deliver_append", deliver_unchanged)
 
 
-def install_gate(patches: Patches) -> None:
+def trust_incomplete_snapshot(patches: Patches) -> None:
     """Passes a snapshot to the engine before it is durable. The engine then trusts its first chunk (S1)."""
     on_install = Installer.on_install
 
@@ -94,7 +94,7 @@ def install_gate(patches: Patches) -> None:
 
 
 # ---------------------------------------------------------------------- validation of messages
-def terms(patches: Patches) -> None:
+def accept_acks_of_any_term(patches: Patches) -> None:
     """Counts acknowledgements from other terms."""
     on_ack = ReplicationFlow.on_ack
     on_success = ReplicationFlow._on_success
@@ -118,7 +118,7 @@ def terms(patches: Patches) -> None:
     patches.set(ReplicationFlow, "_on_new_term", keep_deferred_acks)
 
 
-def epochs(patches: Patches) -> None:
+def accept_replaced_connections(patches: Patches) -> None:
     """Accepts messages from connections that have been replaced."""
     on_message = ConsensusCore.on_message
     on_ack = ReplicationFlow.on_ack
@@ -136,7 +136,7 @@ def epochs(patches: Patches) -> None:
     patches.set(ReplicationFlow, "forget", lambda self, peer_id: None)
 
 
-def incarnations(patches: Patches) -> None:
+def ignore_incarnations(patches: Patches) -> None:
     """Counts the votes and acknowledgements of a node that has a member's ID but a different data directory."""
     follows = Membership.follows
 
@@ -149,12 +149,12 @@ def incarnations(patches: Patches) -> None:
     patches.set(Membership, "_explain_lost_disk", lambda self: self.rewound)
 
 
-def read_round(patches: Patches) -> None:
+def read_without_quorum(patches: Patches) -> None:
     """Serves linearizable reads without confirming the leadership with a quorum."""
     patches.set(ReadIndex, "_ping", ReadIndex._close_round)
 
 
-def prevote(patches: Patches) -> None:
+def skip_prevote(patches: Patches) -> None:
     """Lets a member start an election without first asking whether it could win."""
     may_campaign = PreVote.may_campaign
 
@@ -166,7 +166,7 @@ def prevote(patches: Patches) -> None:
 
 
 # ---------------------------------------------------------------------- members
-def learners(patches: Patches) -> None:
+def count_learners_as_voters(patches: Patches) -> None:
     """Counts learners towards the quorum."""
     activate = Membership._activate_configuration
 
@@ -180,7 +180,7 @@ def learners(patches: Patches) -> None:
     patches.set(Membership, "_activate_configuration", activate_with_all_voting)
 
 
-def change_gate(patches: Patches) -> None:
+def allow_overlapping_changes(patches: Patches) -> None:
     """Appends a membership change before the previous change and an entry of the current term are committed."""
     leader_refusal = MembershipChanger._leader_refusal
 
@@ -193,7 +193,7 @@ def change_gate(patches: Patches) -> None:
     patches.set(MembershipChanger, "_is_ready_for_change", lambda self: not self._proposing)
 
 
-def configuration_on_append(patches: Patches) -> None:
+def activate_configuration_on_apply(patches: Patches) -> None:
     """Activates a configuration only when it is applied, instead of as soon as it is appended."""
     inspect_entry = Membership._inspect_entry
     on_applied = Membership.on_applied

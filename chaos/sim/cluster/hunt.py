@@ -22,6 +22,7 @@ TABLE_HEADER: Final = """\
 # A plant that uses an outdated name or signature raises one of these. The location does not identify the plant, because
 # a call with the wrong arguments fails in the product's code.
 OUTDATED_PLANT_ERROR: Final = re.compile(r"\b(?:TypeError|AttributeError|NameError)\b")
+SEARCHES_PER_PROCESS: Final = 20
 
 
 class PlantSearch(NamedTuple):
@@ -72,17 +73,17 @@ def main() -> int:
     names = options.names or list(PLANTS)
     starts = options.starts
     print(TABLE_HEADER.format(", ".join(map(str, starts))), flush=True)
-    missed_plants = 0
-    with multiprocessing.get_context("spawn").Pool(options.jobs, maxtasksperchild=20) as pool:
+    missed_plant_count = 0
+    with multiprocessing.get_context("spawn").Pool(options.jobs, maxtasksperchild=SEARCHES_PER_PROCESS) as pool:
         all_detections = pool.imap(
             search_for_plant,
             [PlantSearch(name, first_seed, options.seeds_max) for name in names for first_seed in starts],
         )
         for name in names:
             detections = [next(all_detections) for _ in starts]
-            missed_plants += any(count is None for count, _ in detections)
+            missed_plant_count += any(count is None for count, _ in detections)
             print(format_row(name, detections, options.seeds_max), flush=True)
-    return 1 if missed_plants else 0
+    return 1 if missed_plant_count else 0
 
 
 if __name__ == "__main__":

@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any
 
-from lastgood_server.chaos.sim.cluster.clock import NodeClock, Timeline
+from lastgood_server.chaos.sim.cluster.clock import NO_NODE, NodeClock, Timeline
 from lastgood_server.chaos.sim.disk import PowerCut
 
 Callback = Callable[..., Any]
@@ -71,7 +71,7 @@ class Life:
             if not self.dead:
                 raise
         finally:
-            timeline.running = "-"
+            timeline.running = NO_NODE
 
     def resume(self) -> None:
         """Ends a pause, and runs the deferred work in order."""

@@ -25,15 +25,16 @@ class LongEntry:
         return bool(getattr(self._job, "waiting", False))
 
     def step(self, budget_ms: float) -> Any:
+        """Returns the list of the entry's outcomes, or None if more steps are needed."""
         if self._remaining_s > 0:
             self._remaining_s -= SLICE_S
             self._loop.stall(SLICE_S)
             return None
         if self._job is None:
-            result = self._apply()
-            if isinstance(result, list):
-                return result
-            self._job = result
+            outcomes_or_job = self._apply()
+            if isinstance(outcomes_or_job, list):
+                return outcomes_or_job
+            self._job = outcomes_or_job
         return self._job.step(budget_ms)
 
 

@@ -31,6 +31,8 @@ from lastgood_server.chaos.sim.cluster.loop import NodeLoop
 RETRANSMIT_S: Final = (0.2, 0.4)  # the range of the additional delay of a lost chunk
 RESUME_DELAY_S: Final = (0.0, 0.15)  # the range of the time until traffic resumes after a cut
 LATE_RESET_DELAY_S: Final = (0.3, 0.5)
+LOSS_PROBABILITY_MAX: Final = 0.9  # below 1, so that a retransmission eventually succeeds
+CLOSED_END_LINGER_S: Final = 5.0
 
 FIN: Final = bytearray()  # marks the end of a stream, and is compared by identity
 Address = tuple[str, int]  # (node name, port)
@@ -43,7 +45,7 @@ class End:
         self.network = network
         self.life = life
         self.peer = peer
-        self.remote_end: End = self
+        self.remote_end: End = self  # a placeholder until the connection is established
         self.inbox: deque[bytes | bytearray] = deque()
         self.finished = False  # whether the end of the stream has arrived
         self.broken: OSError | None = None  # set once the connection has been reset
@@ -57,6 +59,7 @@ class End:
 
     def send(self, data: bytes) -> None:
         """Queues data for the remote end. Raises OSError if the connection was reset or closed."""
+        # `life` is the simulated process. `effect` is a point at which a scheduled crash can kill it.
         self.life.effect()
         if self.broken is not None:
             raise self.broken
@@ -192,7 +195,7 @@ class SimNetwork:
 
     def lose(self, source: str, target: str, probability: float) -> None:
         """Sets the probability that a chunk from source to target is lost and must be retransmitted."""
-        self._loss_probabilities[source, target] = min(probability, 0.9)
+        self._loss_probabilities[source, target] = min(probability, LOSS_PROBABILITY_MAX)
 
     def reset(self, a: str, b: str) -> None:
         """Resets all connections between nodes `a` and `b`. The two ends notice this at different times."""
@@ -263,7 +266,7 @@ class SimNetwork:
 
     def forget_later(self, end: End) -> None:
         """Stops tracking a closed end, after its data in flight has had time to arrive."""
-        self.timeline.after(5.0, self._forget, end)
+        self.timeline.after(CLOSED_END_LINGER_S, self._forget, end)
 
     def _forget(self, end: End) -> None:
         self._ends.pop(end, None)

@@ -18,6 +18,7 @@ from lastgood_server.chaos.sim.cluster.world import World
 SPACE = "s"
 RESPONSE_TIMEOUT_S = 10.0
 BOOT_S = 10.0
+WRITES_TO_COMPACT_LOG = 60
 WRITE_SURVIVED = "the write is there"
 LOSS_REPORTED = "a node says that writes are lost"
 
@@ -49,7 +50,7 @@ def run_older_copy(seed: int) -> str:
         # Sometimes the intact node returns only after the others have compacted the indexes of the lost entries.
         if rng.random() < 0.3:
             world.run(BOOT_S + 2.0)
-            for page in range(1, 61):
+            for page in range(1, WRITES_TO_COMPACT_LOG + 1):
                 _write(world, [restored_node.name, lagging_node.name], bytes([page]) * 1500, offset=4096 * page)
             world.run(2.0)
             if rng.random() < 0.5:

@@ -17,10 +17,11 @@ from lastgood_server.node.machine import StateMachine
 if TYPE_CHECKING:
     from lastgood_server.chaos.sim.cluster.truth import SpaceTruth, Truth
 
+# `truth.bad(rule, text)` records a violation. The 6 is the number of the invariant in docs/internals/architecture.md.
 STATES_RULE: Final = "6 old states"
 TIMES_RULE: Final = "6 old times"
 AUTHORS_RULE: Final = "6 old authors"
-SMALL_BYTES: Final = 4_096  # A read by time must be exact for states up to this size.
+SMALL_STATE_BYTES_MAX: Final = 4_096  # A read by time must be exact for states up to this size.
 # Large states are sampled, so a read by time may return a state that was replaced this long before.
 SAMPLING_LAG_MS_MAX: Final = 2_000
 
@@ -89,8 +90,8 @@ class PastTruth:
         return sum(version.at_ms <= at_ms for version in self.versions[uid]) - 1
 
     def is_small(self, uid: int) -> bool:
-        """Returns whether no version of the space has exceeded `SMALL_BYTES`."""
-        return all(len(version.content) <= SMALL_BYTES for version in self.versions[uid])
+        """Returns whether no version of the space has exceeded `SMALL_STATE_BYTES_MAX`."""
+        return all(len(version.content) <= SMALL_STATE_BYTES_MAX for version in self.versions[uid])
 
     # ---------------------------------------------------------------- checking responses
 

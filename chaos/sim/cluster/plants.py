@@ -30,34 +30,46 @@ from lastgood_server.chaos.sim.cluster.planting import (
     LEADER_FAULTS,
     LOST_DISKS,
     MEMBER_CHANGES,
-    SHORT,
     STRANDED_LEADERS,
     Plant,
 )
+from lastgood_server.chaos.sim.cluster.planting import (
+    SHORT as SHORT_JOURNAL,
+)
 
+# Each entry is Plant(description, group, patch function, fault weights, sizes=overrides of Scenario fields).
 PLANTS: Final[dict[str, Plant]] = {
     **DECLARED_PLANTS,
     # Removed safety checks of the consensus adapter
-    "vote-forgotten": Plant("term and vote are not journalled", "consensus", guards.votes, ELECTION_FAULTS),
+    "vote-forgotten": Plant(
+        "term and vote are not journalled", "consensus", guards.keep_votes_in_memory, ELECTION_FAULTS
+    ),
     "truncate-on-match": Plant(
-        "an append that matches truncates what follows it", "consensus", guards.lazy_truncate, LEADER_FAULTS
+        "an append that matches truncates what follows it", "consensus", guards.truncate_without_conflict, LEADER_FAULTS
     ),
     "stale-read": Plant(
-        "reads are answered without a round to the others", "consensus", guards.read_round, LEADER_FAULTS
+        "reads are answered without a round to the others", "consensus", guards.read_without_quorum, LEADER_FAULTS
     ),
     "open-gate": Plant(
-        "a snapshot is believed before it is here", "consensus", guards.install_gate, STRANDED_LEADERS, sizes=SHORT
+        "a snapshot is believed before it is here",
+        "consensus",
+        guards.trust_incomplete_snapshot,
+        STRANDED_LEADERS,
+        sizes=SHORT_JOURNAL,
     ),
     "own-share": Plant(
-        "the leader counts itself before its own disk has the entry", "consensus", guards.self_durable, CRASHES
+        "the leader counts itself before its own disk has the entry",
+        "consensus",
+        guards.count_leader_before_durable,
+        CRASHES,
     ),
     "new-disk-votes": Plant(
-        "a node with an empty disk takes part under its old name", "consensus", guards.incarnations, LOST_DISKS
+        "a node with an empty disk takes part under its old name", "consensus", guards.ignore_incarnations, LOST_DISKS
     ),
     "learner-counts": Plant(
         "a learner counts in majorities",
         "consensus",
-        guards.learners,
+        guards.count_learners_as_voters,
         JOIN_FAULTS,
         nodes=4,
         sizes={**BUSY_CLIENTS, **MEMBER_CHANGES},
@@ -65,14 +77,14 @@ PLANTS: Final[dict[str, Plant]] = {
     "late-configuration": Plant(
         "a configuration is in force when it is applied, not when it is appended",
         "consensus",
-        guards.configuration_on_append,
+        guards.activate_configuration_on_apply,
         JOIN_FAULTS,
         sizes={**BUSY_CLIENTS, **MEMBER_CHANGES},
     ),
     "hasty-change": Plant(
         "a change is appended before the one before it, or an entry of the term, is committed",
         "consensus",
-        guards.change_gate,
+        guards.allow_overlapping_changes,
         JOIN_FAULTS,
         sizes=MEMBER_CHANGES,
     ),

@@ -1,6 +1,7 @@
 """Planted bugs in the archive. Each docstring describes the faulty behaviour.
 
-The arguments of `planted` are the layer, the mix of faults, and in `sizes`, overrides of the scenario (planting.py).
+`@planted(group, fault weights, sizes=overrides of Scenario fields)` registers a bug for `--plant`, under the name of
+its function. The weights and overrides steer a run towards the bug.
 """
 
 from __future__ import annotations
@@ -11,8 +12,15 @@ from typing import Any, Final
 import numpy as np
 
 from lastgood_server.chaos.sim.cluster.patches import Patches
-from lastgood_server.chaos.sim.cluster.planting import KILLS, LAGGARDS, SHORT, planted
-from lastgood_server.chaos.sim.cluster.scenario import AMPLE_ARCHIVE_BYTES, FULL_ARCHIVE, SPANS_MS
+from lastgood_server.chaos.sim.cluster.planting import KILLS, LAGGARDS, planted
+from lastgood_server.chaos.sim.cluster.planting import SHORT as SHORT_JOURNAL
+from lastgood_server.chaos.sim.cluster.scenario import (
+    AMPLE_ARCHIVE_BYTES,
+    FULL_ARCHIVE,
+    LONG_SPAN_MS,
+    MEDIUM_SPAN_MS,
+    SHORT_SPAN_MS,
+)
 from lastgood_server.node.archive import run_copy, run_lookup
 from lastgood_server.node.archive.records import AUTHOR, RecordCollector, Records
 from lastgood_server.node.archive.retention_tiers import SpaceLifecycle, ThinningBatch
@@ -21,8 +29,8 @@ from lastgood_server.node.archive.runs import ArchiveProgress, ChangesDatabase
 from lastgood_server.wal.undo_log import UndoLog
 
 NO_FAULTS: Final = {"mend": 1.0}  # only heals the network
-SHORT_HISTORY: Final[dict[str, Any]] = {"archive_bytes": AMPLE_ARCHIVE_BYTES, "span_ms": SPANS_MS[0]}
-LONG_HISTORY: Final[dict[str, Any]] = {"archive_bytes": AMPLE_ARCHIVE_BYTES, "span_ms": SPANS_MS[-1]}
+SHORT_HISTORY: Final[dict[str, Any]] = {"archive_bytes": AMPLE_ARCHIVE_BYTES, "span_ms": SHORT_SPAN_MS}
+LONG_HISTORY: Final[dict[str, Any]] = {"archive_bytes": AMPLE_ARCHIVE_BYTES, "span_ms": LONG_SPAN_MS}
 
 
 @planted("archive", NO_FAULTS, nodes=1, sizes=LONG_HISTORY)
@@ -40,7 +48,7 @@ def later_state(patches: Patches) -> None:
     patches.set(run_lookup, "version_at", next_retained_version)
 
 
-@planted("archive", LAGGARDS, sizes={**SHORT_HISTORY, **SHORT})
+@planted("archive", LAGGARDS, sizes={**SHORT_HISTORY, **SHORT_JOURNAL})
 def unknown_unchanged(patches: Patches) -> None:
     """A space counts as unchanged during a gap in the archive."""
     version_at = run_lookup.version_at
@@ -66,7 +74,7 @@ def next_author(patches: Patches) -> None:
     patches.set(RecordCollector, "records_between", collect_with_shifted_authors)
 
 
-@planted("archive", NO_FAULTS, nodes=1, sizes={**FULL_ARCHIVE, "span_ms": SPANS_MS[1]})
+@planted("archive", NO_FAULTS, nodes=1, sizes={**FULL_ARCHIVE, "span_ms": MEDIUM_SPAN_MS})
 def dead_rooms_stay(patches: Patches) -> None:
     """A full archive retains the history of deleted spaces, and evicts that of existing ones."""
     select_quiet_spaces = ChangesDatabase._select_quiet_spaces
@@ -103,11 +111,11 @@ def period_unsynced(patches: Patches) -> None:
 @planted("archive", KILLS, nodes=1, sizes=SHORT_HISTORY)
 def hold_forgotten(patches: Patches) -> None:
     """After a start, the undo log does not keep the segments that the archive has yet to read."""
-    follow = UndoLog.open_cursor
-    patches.set(UndoLog, "open_cursor", lambda self, position: follow(self, position or self.tail))
+    open_cursor = UndoLog.open_cursor
+    patches.set(UndoLog, "open_cursor", lambda self, position: open_cursor(self, position or self.tail))
 
 
-@planted("archive", LAGGARDS, sizes={**SHORT_HISTORY, **SHORT})
+@planted("archive", LAGGARDS, sizes={**SHORT_HISTORY, **SHORT_JOURNAL})
 def gaps_stay_empty(patches: Patches) -> None:
     """Members send no history to fill the gaps in another member's archive."""
     patches.set(run_copy, "batch_for_gaps", lambda *args, **kwargs: run_copy.RunBatch([], []))

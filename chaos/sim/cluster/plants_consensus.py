@@ -1,6 +1,7 @@
 """Planted bugs in consensus and request forwarding. Each docstring describes the faulty behaviour.
 
-The arguments of `planted` are the layer, the mix of faults, and in `sizes`, overrides of the scenario (planting.py).
+`@planted(group, fault weights, sizes=overrides of Scenario fields)` registers a bug for `--plant`, under the name of
+its function. The weights and overrides steer a run towards the bug.
 """
 
 from __future__ import annotations
@@ -26,12 +27,14 @@ from lastgood_server.cluster.consensus.seams import Unknown
 from lastgood_server.cluster.service.service import NodeService
 from lastgood_server.cluster.service.writing.pipeline import NOT_LEADER
 
+OUTCOME_UNKNOWN_STATUS = 504
+
 
 @planted("consensus", CRASHES)
 def no_barrier(patches: Patches) -> None:
     """Votes and acknowledgements are sent before they are durable."""
-    guards.barrier(patches)
-    guards.self_durable(patches)
+    guards.send_before_durable(patches)
+    guards.count_leader_before_durable(patches)
 
 
 @planted("consensus", CRASHES)
@@ -43,8 +46,8 @@ def no_fsync(patches: Patches) -> None:
 @planted("consensus", LEADER_MOVES)
 def old_terms(patches: Patches) -> None:
     """Acknowledgements from earlier terms and connections count towards the quorum."""
-    guards.terms(patches)
-    guards.epochs(patches)
+    guards.accept_acks_of_any_term(patches)
+    guards.accept_replaced_connections(patches)
 
 
 @planted("consensus", LEADER_FAULTS)
@@ -66,6 +69,7 @@ def no_clamp(patches: Patches) -> None:
     patches.set(ConsensusCore, "deliver_append", deliver_without_limit)
 
 
+# "deaf" blocks all traffic to the leader, and "mend" heals the network.
 @planted("service", {"deaf": 1.0, "mend": 0.3}, sizes={**LONG_CLIENT_TIMEOUTS, "think_s": 0.02})
 def unknown_refused(patches: Patches) -> None:
     """A write whose outcome is unknown after the loss of its leader is reported as refused."""
@@ -86,7 +90,7 @@ def sent_again(patches: Patches) -> None:
         self: NodeService, op: str, handler: Any, args: Any, reply: Callable[[Answer], None], forwarded: bool
     ) -> None:
         def retry_if_unknown(response: Answer) -> None:
-            if response.status == 504:
+            if response.status == OUTCOME_UNKNOWN_STATUS:
                 run_on_leader(self, op, handler, args, reply, forwarded)
             else:
                 reply(response)

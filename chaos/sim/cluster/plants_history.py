@@ -2,7 +2,9 @@
 
 Each docstring describes the faulty behaviour.
 
-The arguments of `planted` are the layer, the mix of faults, and in `sizes`, overrides of the scenario (planting.py).
+`@planted(group, fault weights, sizes=overrides of Scenario fields)` registers a bug for `--plant`, under the name of
+its function. The weights and overrides steer a run towards the bug. The group "history" selects runs that concentrate
+on membership changes, which a simulated *operator* makes.
 """
 
 from __future__ import annotations
@@ -26,13 +28,22 @@ from lastgood_server.cluster.consensus.replica import Replica, ReplicaConfig
 from lastgood_server.cluster.consensus.wire import Wire
 from lastgood_server.node.log.members import Configuration
 
-NO_FAULTS: Final = {"mend": 1.0}  # only heals the network
-TRIAL_ONLY: Final[dict[str, Any]] = {"operator": 0.0, "load_s": 0.2, "writes_min": 0}  # only runs trials.py
+NO_FAULTS: Final = {"mend": 1.0}  # "mend" only heals the network.
+NEVER: Final = 0.0  # as the probability that the operator changes the membership
+UNKNOWN_INCARNATION: Final = ""
+# Skips most of the load. A *trial* is a scripted availability check on the idle cluster at the end of a run.
+TRIAL_ONLY: Final[dict[str, Any]] = {"operator": NEVER, "load_s": 0.2, "writes_min": 0}
 SLOW_CATCH_UP: Final[dict[str, Any]] = {**KEEPS_LOG, **FEW_WRITES, "message_bytes": 200}
 
 
 def _operator_plans(**weights: float) -> dict[str, Any]:
-    """Returns scenario overrides that limit the operator to these plans of `members.py`, and disable the trials."""
+    """Returns scenario overrides that limit the operator to these plans of `members.py`, and disable the trials.
+
+    - `add` adds a new member.
+    - `renew` removes a member, empties its disk and adds it again.
+    - `early` runs two empty nodes for a while before it adds them.
+    - `absent` replaces a member while another one is switched off.
+    """
     return {"plans": weights, "trials": ()}
 
 
@@ -48,6 +59,7 @@ def stands_by_name(patches: Patches) -> None:
     patches.set(Membership, "may_lead", property(may_lead_by_id))
 
 
+# The trial restarts the initial nodes with empty disks and their original configuration files.
 @planted("history", NO_FAULTS, nodes=1, sizes={**_operator_plans(add=1.0), "load_s": 2.0, "trials": ("old_files",)})
 def founds_again(patches: Patches) -> None:
     """An initial node with an empty disk rejects the members that knew its old disk, and founds a second cluster."""
@@ -58,7 +70,10 @@ def founds_again(patches: Patches) -> None:
     ) -> bool:
         settings = self._core.settings
         own_member = None if peer_configuration is None else peer_configuration.find(settings.node_id)
-        has_other_incarnation = own_member is not None and own_member.incarnation not in ("", settings.incarnation)
+        has_other_incarnation = own_member is not None and own_member.incarnation not in (
+            UNKNOWN_INCARNATION,
+            settings.incarnation,
+        )
         return peer in self.contacts() if has_other_incarnation else admits(self, peer, incarnation, peer_configuration)
 
     patches.set(Membership, "admits", admits_only_same_incarnation)
@@ -78,7 +93,8 @@ def empty_nodes_elect(patches: Patches) -> None:
     patches.set(Membership, "is_member", lambda self, peer: True)
 
 
-@planted("history", {"long_read": 1.0}, sizes={"operator": 0.0, "window_bytes": 1, "trials": ()})
+# A replication window of one byte makes followers lag.
+@planted("history", {"long_read": 1.0}, sizes={"operator": NEVER, "window_bytes": 1, "trials": ()})
 def deposed_appends(patches: Patches) -> None:
     """A read that has waited behind a long entry makes a deposed leader send appends."""
     complete_applied = ReadIndex._complete_applied
@@ -112,7 +128,7 @@ def no_vote_for_new_disk(patches: Patches) -> None:
 
     def is_member_in_own_log(self: Membership, peer: Progress) -> bool:
         member = None if self.configuration is None else self.configuration.find(peer.id)
-        was_replaced = member is not None and member.incarnation not in ("", peer.incarnation)
+        was_replaced = member is not None and member.incarnation not in (UNKNOWN_INCARNATION, peer.incarnation)
         return is_member(self, peer) and not (was_replaced and self._core.engine.leader is None)
 
     patches.set(Membership, "is_member", is_member_in_own_log)

@@ -2,7 +2,8 @@
 
 Each docstring describes the faulty behaviour.
 
-The arguments of `planted` are the layer, the mix of faults, and in `sizes`, overrides of the scenario (planting.py).
+`@planted(group, fault weights, sizes=overrides of Scenario fields)` registers a bug for `--plant`, under the name of
+its function. The weights and overrides steer a run towards the bug.
 """
 
 from __future__ import annotations
@@ -15,8 +16,10 @@ from lastgood_server.chaos.sim.cluster.patches import Patches
 from lastgood_server.chaos.sim.cluster.planting import (
     INSTALLS,
     LAGGARDS,
-    SHORT,
     planted,
+)
+from lastgood_server.chaos.sim.cluster.planting import (
+    SHORT as SHORT_JOURNAL,
 )
 from lastgood_server.cluster.transfer.frames import InvalidTransferData
 from lastgood_server.cluster.transfer.receiver import FetchRequest, Receiver
@@ -24,13 +27,13 @@ from lastgood_server.cluster.transfer.slot_pool import SlotPool
 from lastgood_server.cluster.transfer.store import TransferStore
 
 
-@planted("transfer", INSTALLS, sizes=SHORT)
+@planted("transfer", INSTALLS, sizes=SHORT_JOURNAL)
 def progress_forgotten(patches: Patches) -> None:
     """After a kill, the pages that were written since the last sync are requested again."""
     patches.set(SlotPool, "find_written", lambda self: np.empty(0, np.int64))
 
 
-@planted("transfer", INSTALLS, sizes=SHORT)
+@planted("transfer", INSTALLS, sizes=SHORT_JOURNAL)
 def leftovers_dropped(patches: Patches) -> None:
     """Pages that a killed process had received are dropped."""
     open_store = TransferStore.open
@@ -44,7 +47,7 @@ def leftovers_dropped(patches: Patches) -> None:
     patches.set(TransferStore, "open", open_and_discard)
 
 
-@planted("transfer", LAGGARDS, sizes=SHORT)
+@planted("transfer", LAGGARDS, sizes=SHORT_JOURNAL)
 def asked_twice(patches: Patches) -> None:
     """The first request of each round is sent twice."""
     on_planned = Receiver.planned
@@ -55,7 +58,7 @@ def asked_twice(patches: Patches) -> None:
     patches.set(Receiver, "planned", duplicate_first_request)
 
 
-@planted("transfer", {"lag": 2.0, "bad_page": 4.0}, sizes={**SHORT, "space_count": 1, "padding_bytes": 8192})
+@planted("transfer", {"lag": 2.0, "bad_page": 4.0}, sizes={**SHORT_JOURNAL, "space_count": 1, "padding_bytes": 8192})
 def unverified_counted(patches: Patches) -> None:
     """Pages that fail verification count as progress."""
     store_pages = TransferStore.store_pages

@@ -1,6 +1,7 @@
 """Planted bugs in updates that must be confirmed. Each docstring describes the faulty behaviour.
 
-The arguments of `planted` are the layer, the mix of faults, and in `sizes`, overrides of the scenario (planting.py).
+`@planted(group, fault weights, sizes=overrides of Scenario fields)` registers a bug for `--plant`, under the name of
+its function. The weights and overrides steer a run towards the bug.
 """
 
 from __future__ import annotations
@@ -24,6 +25,8 @@ from lastgood_server.node.state.space import SnapshotState, SpaceState
 from lastgood_server.node.tables.updates import UpdateTable
 
 GRACE_MS = 40
+LOCAL_DELAY_LIMIT_MS = 50
+NO_OPEN_UPDATE = 0  # `SpaceState.update` is otherwise the ID of the open update.
 
 
 @planted("updates", sizes=UPDATES)
@@ -33,7 +36,7 @@ def own_deadline(patches: Patches) -> None:
     due = UpdateTable.due
 
     def apply_with_local_delay(self: StateMachine, index: int, term: int, raw: Any) -> Any:
-        self.registry.updates.__dict__["late_ms"] = int(self._monotonic_ms()) % 50
+        self.registry.updates.__dict__["late_ms"] = int(self._monotonic_ms()) % LOCAL_DELAY_LIMIT_MS
         return apply(self, index, term, raw)
 
     def due_after_local_delay(self: UpdateTable, now_ms: int) -> Iterator[UpdateInfo]:
@@ -58,7 +61,8 @@ def half_group(patches: Patches) -> None:
     def roll_back_all_but_last(self: Updater, info: UpdateInfo, *rest: Any) -> Any:
         if len(info.parts) > 1:
             part = info.parts[-1]
-            space = self.registry.by_uid[part.uid]  # stays referenced until the rollback ends, like the other spaces
+            # This reference keeps the space from being evicted from the cache during the rollback.
+            space = self.registry.by_uid[part.uid]
             self._release(space, part)
             info = msgspec.structs.replace(info, parts=info.parts[:-1])
         yield from roll_back(self, info, *rest)
@@ -83,7 +87,7 @@ def not_covered(patches: Patches) -> None:
     add = SpaceState.add_snapshot
 
     def add_unprotected(self: SpaceState, snapshot: SnapshotState) -> None:
-        snapshot.covered = False
+        snapshot.covered = False  # no longer protected by its update
         add(self, snapshot)
 
     patches.set(SpaceState, "add_snapshot", add_unprotected)
@@ -109,13 +113,13 @@ def same_epoch(patches: Patches) -> None:
 @planted("updates", sizes=UPDATES)
 def opened_twice(patches: Patches) -> None:
     """An update can be opened on a space that already has an open update."""
-    spaces_to_cover = Updater._spaces_to_cover
+    select_spaces = Updater._spaces_to_cover
 
     def ignore_open_updates(self: Updater, *args: Any, **kwargs: Any) -> list[SpaceState] | Refusal:
         update_by_space = {space: space.update for space in self.registry.by_uid.values() if space.update}
         for space in update_by_space:
-            space.update = 0
-        spaces_or_refusal = spaces_to_cover(self, *args, **kwargs)
+            space.update = NO_OPEN_UPDATE
+        spaces_or_refusal = select_spaces(self, *args, **kwargs)
         for space, update in update_by_space.items():
             space.update = update
         return spaces_or_refusal

@@ -22,7 +22,7 @@ from lastgood_server.chaos.sim.cluster.purses import PADDING_BYTES, PurseChecker
 from lastgood_server.chaos.sim.cluster.scenario import AMPLE_ARCHIVE_BYTES
 from lastgood_server.chaos.sim.cluster.truth import SpaceTruth
 from lastgood_server.chaos.sim.cluster.workload import Workload
-from lastgood_server.chaos.verdict.model import FIRST  # the offset of the first register
+from lastgood_server.chaos.verdict.model import FIRST as FIRST_REGISTER_OFFSET
 from lastgood_server.cluster.answer import rfc3339
 
 if TYPE_CHECKING:
@@ -30,12 +30,18 @@ if TYPE_CHECKING:
     from lastgood_server.chaos.sim.cluster.world import World
 
 RETENTION_RULE: Final = "6 kept"
+EACH_CHANGE_MS: Final = 1  # the finest resolution of history
 MINUTE_MS: Final = 60_000
 HOUR_MS: Final = 60 * MINUTE_MS
 DAY_MS: Final = 24 * HOUR_MS
 # The guarantees of docs/history.md as (resolution, retention): the state at each multiple of the resolution is retained
 # for that long.
-RETENTION_TIERS_MS: Final = ((1, DAY_MS), (MINUTE_MS, 7 * DAY_MS), (HOUR_MS, 30 * DAY_MS), (DAY_MS, 365 * DAY_MS))
+RETENTION_TIERS_MS: Final = (
+    (EACH_CHANGE_MS, DAY_MS),
+    (MINUTE_MS, 7 * DAY_MS),
+    (HOUR_MS, 30 * DAY_MS),
+    (DAY_MS, 365 * DAY_MS),
+)
 ROOM_PREFIX: Final = "room-"
 QUIET_SPACE: Final = "quiet"  # This space is saved only a few times, at the start.
 # A larger state would use half as much of the archive as an average room, and would not count as quiet.
@@ -57,6 +63,7 @@ SAVES_AFTER_FAULTS: Final = 12  # for each of two new spaces, whose history no f
 ARCHIVE_READS_MIN: Final = 10  # A run fails if archives have served fewer reads than this.
 FINAL_READS_PER_NODE: Final = 40
 GAP_FILL_TIMEOUT_S: Final = 15.0
+QUERY_TIMEOUT_S: Final = 3.0
 ARCHIVE_OPEN_S: Final = 2.5  # the time that a restarted node needs to open its archive and record its gaps
 
 
@@ -75,8 +82,9 @@ class RoomsWorkload(Workload):
             yield from self.create(Seen(name), self.policy())
         client = SimClient(self, self.rng, self.world.names[0])
         for _ in range(5):
-            yield from self._write(client, QUIET_SPACE, 40)
+            yield from self._write(client, QUIET_SPACE, nbytes=40)
         self._spawn(self._advance_wall_clock())
+        # Purses are the spaces that are used to check searches of history.
         for name in PADDING_BYTES:
             self._spawn(self._purses.play(name, random.Random(self.rng.random())))
         for number in range(self.world.scenario.client_count):
@@ -114,8 +122,8 @@ class RoomsWorkload(Workload):
 
     def _write(self, client: SimClient, name: str, nbytes: int) -> Wait:
         rng = client.rng
-        size = rng.choice(LARGE_SPACE_SIZES.get(name, (None, None, None, FIRST // 2)))
-        offset = rng.randrange(FIRST - nbytes)  # before the registers
+        size = rng.choice(LARGE_SPACE_SIZES.get(name, (None, None, None, FIRST_REGISTER_OFFSET // 2)))
+        offset = rng.randrange(FIRST_REGISTER_OFFSET - nbytes)
         if name == QUIET_SPACE:
             offset = offset % QUIET_BYTES
             size = None
@@ -159,7 +167,7 @@ class RoomsWorkload(Workload):
 
     def query_node(self, node: SimNode, op: str, args: dict[str, Any]) -> Wait:
         """Returns the body of a successful response, or None. An internal error on a healthy disk is a violation."""
-        response = yield SimRequest(node.name, op, args, 3.0)
+        response = yield SimRequest(node.name, op, args, QUERY_TIMEOUT_S)
         if response is not None and response.status == 500 and node.is_sound:
             self.checker.bad("unhandled", f"{node.name} answers {op} {args} with {response.body}")
         if response is not None and response.status == 200:
@@ -188,6 +196,7 @@ class RoomsWorkload(Workload):
             # name now.
             space = successor
         self.past.check_state(node.name, space, read.lvc if by_time else lvc, read)
+        # A version from before the undo window must have come from an archive.
         self.checker.counts["archived"] += read.lvc < space.lvc - self.world.scenario.undo_records_max
         return True
 
@@ -240,7 +249,7 @@ class RoomsWorkload(Workload):
         for name in ("calm-1", "calm-2"):
             yield from self.create(Seen(name), None)
             for _ in range(SAVES_AFTER_FAULTS):
-                yield from self._write(client, name, 40)
+                yield from self._write(client, name, nbytes=40)
         yield from client.open_session()  # appends a log entry after the last change
         yield 0.3
         has_full_history = yield from self._wait_for_filled_gaps(nodes)
@@ -294,6 +303,7 @@ class RoomsWorkload(Workload):
                 break
             yield 0.25
         has_ample_archive = self.world.scenario.archive_bytes >= AMPLE_ARCHIVE_BYTES
+        # `installed_ms` is the time of a node's last snapshot transfer, or 0. `is_sound` means no disk faults.
         has_full_history = has_ample_archive and any(node.is_sound and not node.installed_ms for node in nodes)
         self.checker.counts["filled"] += has_full_history and any(node.installed_ms for node in nodes)
         if has_full_history and any(status.lost_gaps for status in statuses.values()):
@@ -310,7 +320,10 @@ class RoomsWorkload(Workload):
             return
         now_ms = self.past.wall_ms
         each_change, _, each_minute = node.runtime.archivist.retention_by_resolution()
-        claimed_tiers = [(1, now_ms - each_change.seconds * 1_000), (MINUTE_MS, now_ms - each_minute.seconds * 1_000)]
+        claimed_tiers = [
+            (EACH_CHANGE_MS, now_ms - each_change.seconds * 1_000),
+            (MINUTE_MS, now_ms - each_minute.seconds * 1_000),
+        ]
         for space in self._all_rooms():
             if not self.past.is_small(space.uid) or space.away:  # `away` means that it was once deleted
                 continue
@@ -339,5 +352,5 @@ class RoomsWorkload(Workload):
             for resolution_ms, retention_ms in RETENTION_TIERS_MS:
                 tiers.append((resolution_ms, max(start_ms, now_ms - retention_ms)))
         if has_ample_archive:
-            tiers.append((1, max(start_ms, now_ms - 7 * DAY_MS)))
+            tiers.append((EACH_CHANGE_MS, max(start_ms, now_ms - 7 * DAY_MS)))
         return tiers

@@ -36,14 +36,18 @@ COMPACTS_LOG: Final[dict[str, Any]] = {
 }  # fmt: skip
 # Keeps the log short, so that new members catch up quickly and a run has time for several membership changes.
 FEW_WRITES: Final[dict[str, Any]] = {"client_count": 2, "think_s": 0.1, "writes_min": 0}
+# A run draws the weight of each kind of client action from these choices. Zero disables the action.
 UPDATE_AND_KEY_WEIGHTS: Final = (0.0, 0.0, 0.0, 3.0, 12.0)
 BULK_WEIGHTS: Final = (0.0, 0.0, 3.0, 8.0)
 PLANNED_ROLLBACK_WEIGHTS: Final = (0.0, 0.0, 8.0, 25.0)
-ARCHIVE_NODES: Final = (3, 1)  # the cluster sizes of archive runs, indexed by seed
+ARCHIVE_NODE_COUNTS: Final = (3, 1)  # the cluster sizes of archive runs, indexed by seed
 AMPLE_ARCHIVE_BYTES: Final = 8 * MIB  # No run fills an archive of this size.
 FULL_ARCHIVE: Final[dict[str, Any]] = {"archive_bytes": 192 * KIB, "save_bytes": 3_000, "turnover": 18.0}
-MEDIUM_BYTES: Final = 6_000  # replaces the product's 384 KiB, so that simulated states are large enough to be sampled
-SPANS_MS: Final = (20_000, 1_800_000, 40 * 86_400_000)  # 20 seconds, 30 minutes and 40 days
+MEDIUM_BYTES: Final = 6_000  # The archive only samples larger states. This replaces the product's limit of 384 KiB.
+SHORT_SPAN_MS: Final = 20_000
+MEDIUM_SPAN_MS: Final = 1_800_000  # 30 minutes
+LONG_SPAN_MS: Final = 40 * 86_400_000  # 40 days
+SPANS_MS: Final = (SHORT_SPAN_MS, MEDIUM_SPAN_MS, LONG_SPAN_MS)  # the choices for `Scenario.span_ms`
 
 
 @dataclass(frozen=True)

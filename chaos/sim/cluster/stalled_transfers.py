@@ -14,12 +14,13 @@ from typing import Any, Final
 
 from lastgood_server.chaos.sim.cluster.checker import Checker
 from lastgood_server.chaos.sim.cluster.config import TRANSFER_PORT
-from lastgood_server.chaos.sim.cluster.judge import judge_nodes, unsettled
+from lastgood_server.chaos.sim.cluster.judge import judge_nodes
+from lastgood_server.chaos.sim.cluster.judge import unsettled as why_unsettled
 from lastgood_server.chaos.sim.cluster.life import Life
 from lastgood_server.chaos.sim.cluster.network import Address, End
 from lastgood_server.chaos.sim.cluster.node import SimNode
 from lastgood_server.chaos.sim.cluster.patches import Patches
-from lastgood_server.chaos.sim.cluster.planting import SHORT
+from lastgood_server.chaos.sim.cluster.planting import SHORT as SHORT_JOURNAL
 from lastgood_server.chaos.sim.cluster.scenario import Scenario
 from lastgood_server.chaos.sim.cluster.workload import Workload
 from lastgood_server.chaos.sim.cluster.world import World
@@ -42,7 +43,7 @@ class RunAborted(Exception):
 def run_stalled_transfer(seed: int, fault: str, *, loud: bool = False) -> list[tuple[float, str, str]]:
     """Runs one snapshot transfer under one of the `FAULTS`, and returns the violations of any invariant."""
     checker = Checker()
-    scenario = replace(Scenario(), **SHORT)
+    scenario = replace(Scenario(), **SHORT_JOURNAL)
     with World(scenario, seed, checker, loud=loud) as world, Patches() as patches:
         checker.world = world
         patches.set(pins, "STALL_TIMEOUT_S", STALL_TIMEOUT_S)
@@ -70,7 +71,7 @@ class StalledTransferRun:
         self._patches = patches
         self._workload = Workload(world, checker, random.Random(f"copies/{world.seed}"))
         world.start()
-        self._wait_until("the cluster opens", lambda: not unsettled(world, checker))
+        self._wait_until("the cluster opens", lambda: not why_unsettled(world, checker))
         self._receiver, self._healthy_follower = (node for node in world.nodes.values() if not node.leads)
         self._leader = next(node for node in world.nodes.values() if node.leads)
 
@@ -81,12 +82,13 @@ class StalledTransferRun:
         last_index_at_crash = receiver.journal.last_index
         receiver.crash()
         if fault == "overtaking_log":
+            # This node retains its entire journal until `keep_from(None)`.
             self._healthy_follower.journal.keep_from(0)
         self._wait_until("the journal is cut", lambda: self._leader.journal.first_index > last_index_at_crash + 20)
         getattr(self, fault)()
         self._workload.stopped = True
         self._wait_until(
-            "the copy ends", lambda: not self._workload.running and not unsettled(self._world, self._checker)
+            "the copy ends", lambda: not self._workload.running and not why_unsettled(self._world, self._checker)
         )
         self._healthy_follower.journal.keep_from(None)
         self._require_nothing_pinned()

@@ -21,6 +21,8 @@ from lastgood_server.wal.disk import Disk, File, is_disk_full
 META: Final = Struct(">QQII")  # transaction number, image size, image CRC, CRC of the preceding fields
 META_OFFSETS: Final = (0, 512)
 PAGE_BYTES: Final = 4096
+CRC_BYTES: Final = 4
+NOMINAL_MAP_BYTES: Final = 1 << 30  # stands in for the size of the memory map of LMDB
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(dict[str, list[tuple[bytes, bytes]]]).decode
@@ -47,7 +49,7 @@ class SimCheckpointStore:
         `fault` is called at each step of a write. `in_place` plants a bug that overwrites the current image.
         """
         self.path = f"{directory}/data.mdb"
-        self._fault = fault
+        self._fault_hook = fault
         self._in_place = in_place
         disk.makedirs(directory)
         is_new = not disk.exists(self.path)
@@ -70,7 +72,7 @@ class SimCheckpointStore:
             if len(raw) == META.size and any(raw):
                 has_meta_record = True
                 transaction, image_bytes, image_crc, record_crc = META.unpack(raw)
-                if crc32(raw[:-4]) == record_crc:
+                if crc32(raw[:-CRC_BYTES]) == record_crc:
                     intact_records.append((transaction, image_bytes, image_crc))
         if not intact_records:
             if has_meta_record:
@@ -86,7 +88,7 @@ class SimCheckpointStore:
 
     @property
     def map_bytes(self) -> int:
-        return 1 << 30
+        return NOMINAL_MAP_BYTES
 
     @property
     def used_bytes(self) -> int:
@@ -107,8 +109,8 @@ class SimCheckpointStore:
                         tables[table].pop(key, None)
                     else:
                         tables[table][key] = bytes(value)
-            self._fault(f"written {table}")
-        self._fault("before commit")
+            self._fault_hook(f"written {table}")
+        self._fault_hook("before commit")
         try:
             self._commit(tables)
         except OSError as error:
@@ -116,7 +118,7 @@ class SimCheckpointStore:
                 raise CheckpointDiskFull(str(error)) from error
             raise FailStop("the checkpoint cannot be committed", path=self.path, error=str(error)) from error
         self._tables = tables
-        self._fault("committed")
+        self._fault_hook("committed")
 
     def _commit(self, tables: dict[str, dict[bytes, bytes]]) -> None:
         image = _encode({name: sorted(rows.items()) for name, rows in tables.items()})
@@ -125,9 +127,11 @@ class SimCheckpointStore:
         image_file.fallocate(len(image))
         image_file.pwrite(image, 0)
         image_file.fdatasync()
-        meta_fields = META.pack(transaction, len(image), crc32(image), 0)[:-4]
+        meta_fields = META.pack(transaction, len(image), crc32(image), 0)[:-CRC_BYTES]
         previous_record = self._meta_file.pread(META.size, META_OFFSETS[transaction % 2]).ljust(META.size, b"\0")
-        self._meta_file.pwrite(meta_fields + crc32(meta_fields).to_bytes(4, "big"), META_OFFSETS[transaction % 2])
+        self._meta_file.pwrite(
+            meta_fields + crc32(meta_fields).to_bytes(CRC_BYTES, "big"), META_OFFSETS[transaction % 2]
+        )
         try:
             self._meta_file.fdatasync()
         except OSError:

@@ -26,7 +26,7 @@ FOUNDING_WAIT_S: Final = NodeConfig.founding_wait_ms / 1000 + 1.2
 WRITE_TIMEOUT_S: Final = 3.0
 SLOW_SYNC_S: Final = 1.0
 SLOW_VOTE_S: Final = 0.45  # The candidate's and the voter's syncs together exceed the election timeout.
-MOVE_ATTEMPTS_MAX: Final = 3
+LEADER_TRANSFER_ATTEMPTS_MAX: Final = 3
 
 
 class Trials:
@@ -115,6 +115,7 @@ class Trials:
             if leader is not None and leader.name not in pending_nodes:
                 name = leader.name
                 pending_nodes.add(name)
+                # Opening a session is a write that needs no space.
                 world.ask(name, "postSession", {}, WRITE_TIMEOUT_S, lambda response: on_response(name, response))
             return bool(acknowledgements)
 
@@ -176,18 +177,18 @@ class Trials:
         leader.slow_disk(SLOW_SYNC_S)
 
         def keep_writing() -> None:
-            if leader.sync_s:
+            if leader.sync_s:  # Its disk is still slow.
                 leader.call("postSession", {}, lambda response: None)
                 world.after(0.2, keep_writing)
 
         keep_writing()
-        for _ in range(MOVE_ATTEMPTS_MAX):
+        for _ in range(LEADER_TRANSFER_ATTEMPTS_MAX):
             if leader.leads:
                 world.run(self._rng.uniform(0.5, 1.5))
                 self._request(leader, "moveLeader", 10.0)
         if leader.leads and not world.violations:
             self._checker.bad(
-                "10 leadership", f"{leader.name} leads on with a slow disk after {MOVE_ATTEMPTS_MAX} moves"
+                "10 leadership", f"{leader.name} leads on with a slow disk after {LEADER_TRANSFER_ATTEMPTS_MAX} moves"
             )
         leader.fast_disk()
 

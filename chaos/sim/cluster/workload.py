@@ -3,6 +3,8 @@
 A client is a generator. It yields either a number of seconds to sleep, or a `SimRequest` whose response it then
 receives. Reads are checked against the reference model immediately (`answers.py`). Reads and writes are also recorded
 for the linearizability checker (`judge.py`).
+
+`Wait` is the type of such a generator, and `Seen` is the clients' view of a space.
 """
 
 from __future__ import annotations
@@ -21,11 +23,15 @@ if TYPE_CHECKING:
     from lastgood_server.chaos.sim.cluster.world import World
 
 # The relative weights of client actions. Each action is a method of `SimClient`.
+# "past" reads an old version, "forget" deletes a snapshot, "cut" snapshots several spaces, "drop" recreates a space,
+# "big" writes a transaction of several commands, and "look" requests listings and statistics.
 ACTION_WEIGHTS: Final = {
     "write": 34, "read": 20, "snapshot": 7, "snapread": 7, "rollback": 6, "past": 4, "dry_run": 1, "pin": 3,
     "forget": 2, "cut": 2, "fork": 2, "drop": 1, "big": 2, "wal": 2, "look": 3,
 }  # fmt: skip
 MEMBERSHIP_RUN_WEIGHTS: Final = {"write": 80, "read": 16, "snapshot": 2, "rollback": 1}
+READ_WEIGHT_MIN: Final = 6
+CREATE_ATTEMPTS_MAX: Final = 60
 
 
 class Workload:
@@ -54,7 +60,7 @@ class Workload:
             name: weight * rng.choice((0.0, 0.5, 1.0, 1.0, 2.0)) for name, weight in ACTION_WEIGHTS.items()
         }
         action_weights["write"] = max(action_weights["write"], ACTION_WEIGHTS["write"])
-        action_weights["read"] = max(action_weights["read"], 6)
+        action_weights["read"] = max(action_weights["read"], READ_WEIGHT_MIN)
         action_weights["update"] = scenario.updates
         action_weights["many"] = scenario.many
         action_weights["keys"] = scenario.keys
@@ -148,7 +154,7 @@ class Workload:
     def create(self, space: Seen, policy: dict[str, Any] | None, **extra_args: Any) -> Wait:
         """Creates a space, retrying after transient errors. Returns whether it succeeded."""
         args = {"space": space.name, **({"policy": policy} if policy else {}), **extra_args}
-        for _ in range(60):
+        for _ in range(CREATE_ATTEMPTS_MAX):
             response = yield SimRequest(self.rng.choice(self.world.names), "putSpace", args)
             if response is not None and response.status in (200, 201):
                 space.lvc = response.body["lvc"]

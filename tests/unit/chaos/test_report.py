@@ -97,8 +97,8 @@ def test_read_run_parses_faults_leaders_windows_and_history(folder):
         ("cut", "n1", 2, 8),  # never ended: until the end
     ]
     assert [(span.label, span.start, span.stop) for span in run.leaders] == [("n1", 0.5, 4), ("n3", 4, 8)]
-    assert run.outcomes["write", "info"] == 1 and run.unknown_at == [2.0]
-    assert [round(op["took"], 3) for op in run.slowest] == [0.25, 0.001]
+    assert run.outcome_counts["write", "info"] == 1 and run.unknown_outcome_times == [2.0]
+    assert [round(op["took"], 3) for op in run.slowest_ops] == [0.25, 0.001]
     assert run.windows[0].failure == "replicas are identical: n2 <differs>"
 
 

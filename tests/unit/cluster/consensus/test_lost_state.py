@@ -174,7 +174,7 @@ def test_promises_since_startup_are_not_mistaken_for_a_rewind():
     assert solo.core.membership.lost_disk_reason is None
 
 
-@pytest.mark.parametrize("without", [guards.rewind_detector], indirect=True)
+@pytest.mark.parametrize("without", [guards.disable_rewind_detector], indirect=True)
 def test_rewind_goes_undetected_without_the_safeguard(without):
     solo = set_back()
     solo.receive("b", type="witness", term=2, index=20)

@@ -116,7 +116,7 @@ def test_concurrent_membership_change_is_refused() -> None:
     assert isinstance(refused, MemberChangeDeclined) and "in progress" in refused.reason
 
 
-@pytest.mark.parametrize("without", [None, guards.change_gate], indirect=True)
+@pytest.mark.parametrize("without", [None, guards.allow_overlapping_changes], indirect=True)
 def test_no_change_before_an_entry_of_the_term_is_committed(without: Removal | None) -> None:
     solo = Solo()
     solo.append("b", 1, (1, 0), [(solo.build_init_command(ABC), 2, 1), (solo.build_opening_command(), 3, 1)], commit=3)

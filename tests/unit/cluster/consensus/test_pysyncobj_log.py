@@ -9,7 +9,7 @@ from lastgood_server.chaos.sim.cluster.guards import Removal
 from tests.unit.cluster.consensus.solo import Solo, puts
 
 
-@pytest.mark.parametrize("without", [None, guards.lazy_truncate], indirect=True)
+@pytest.mark.parametrize("without", [None, guards.truncate_without_conflict], indirect=True)
 def test_s2_matching_entries_are_never_truncated(without: Removal | None) -> None:
     solo = Solo()
     solo.append("b", 1, (1, 0), puts(2, 12), commit=1)
@@ -50,7 +50,7 @@ def test_s2c_the_leader_sends_no_entry_twice_on_a_healthy_link() -> None:
     assert first == list(range(3, 15)) and second == [15]
 
 
-@pytest.mark.parametrize("without", [None, guards.terms], indirect=True)
+@pytest.mark.parametrize("without", [None, guards.accept_acks_of_any_term], indirect=True)
 def test_s13_an_acknowledgement_of_an_older_term_does_not_count(without: Removal | None) -> None:
     solo = Solo(peers=("b", "c", "d", "e"))
     solo.lead("b", "c")

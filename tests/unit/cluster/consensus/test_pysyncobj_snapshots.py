@@ -17,7 +17,7 @@ from tests.unit.cluster.consensus.solo import Solo, puts
 ABC = Configuration.initial({"a": "a-1", "b": "b-1", "c": "c-1"})
 
 
-@pytest.mark.parametrize("without", [None, guards.install_gate], indirect=True)
+@pytest.mark.parametrize("without", [None, guards.trust_incomplete_snapshot], indirect=True)
 def test_s1_a_snapshot_message_commits_nothing(without: Removal | None) -> None:
     solo = Solo()
     outcome: list[Any] = []

@@ -29,7 +29,7 @@ def test_s18_membership_comes_from_the_log_after_a_restart() -> None:
     assert not solo.core.membership.is_majority(())
 
 
-@pytest.mark.parametrize("without", [None, guards.votes, guards.barrier], indirect=True)
+@pytest.mark.parametrize("without", [None, guards.keep_votes_in_memory, guards.send_before_durable], indirect=True)
 def test_s19_vote_is_sent_only_when_durable_and_once_per_term(without: Removal | None) -> None:
     solo = Solo()
     solo.sync()
@@ -39,22 +39,22 @@ def test_s19_vote_is_sent_only_when_durable_and_once_per_term(without: Removal |
     assert sent_early is bool(without)
     solo.sync()
     assert sent_early or solo.take("response_vote", "b")
-    if without is guards.barrier:
+    if without is guards.send_before_durable:
         return
     solo.restart(power=True)
     solo.receive("c", inc="c-1", **ask)
     solo.sync()
-    assert bool(solo.take("response_vote", "c")) is (without is guards.votes)
+    assert bool(solo.take("response_vote", "c")) is (without is guards.keep_votes_in_memory)
 
 
-@pytest.mark.parametrize("without", [None, guards.barrier], indirect=True)
+@pytest.mark.parametrize("without", [None, guards.send_before_durable], indirect=True)
 def test_s19_an_acknowledgement_waits_for_the_disk(without: Removal | None) -> None:
     solo = Solo()
     solo.append("b", 1, (1, 0), puts(2, 4), commit=1)
     assert bool(solo.take("next_node_idx")) is bool(without)
 
 
-@pytest.mark.parametrize("without", [None, guards.self_durable], indirect=True)
+@pytest.mark.parametrize("without", [None, guards.count_leader_before_durable], indirect=True)
 def test_s19_the_leader_counts_itself_when_its_disk_has_the_entry(without: Removal | None) -> None:
     solo = Solo()
     solo.lead("b")
@@ -95,7 +95,7 @@ def test_follower_refuses_a_proposal_immediately() -> None:
     assert answers == [NotLeader("b")]
 
 
-@pytest.mark.parametrize("without", [None, guards.prevote], indirect=True)
+@pytest.mark.parametrize("without", [None, guards.skip_prevote], indirect=True)
 def test_partitioned_node_keeps_its_term(without: Removal | None) -> None:
     solo = Solo()
     for _ in range(10):
@@ -133,7 +133,7 @@ def test_leader_without_a_quorum_steps_down() -> None:
     assert solo.core.role != "leader"
 
 
-@pytest.mark.parametrize("without", [None, guards.read_round], indirect=True)
+@pytest.mark.parametrize("without", [None, guards.read_without_quorum], indirect=True)
 def test_deposed_leader_fails_reads(without: Removal | None) -> None:
     cluster = LittleCluster("a", "b", "c")
     old = cluster.leader()
@@ -146,7 +146,7 @@ def test_deposed_leader_fails_reads(without: Removal | None) -> None:
     assert (seen != [None]) is bool(without)
 
 
-@pytest.mark.parametrize("without", [None, guards.epochs], indirect=True)
+@pytest.mark.parametrize("without", [None, guards.accept_replaced_connections], indirect=True)
 def test_message_from_an_older_connection_is_ignored(without: Removal | None) -> None:
     solo = Solo()
     solo.lead("b")
@@ -159,7 +159,7 @@ def test_message_from_an_older_connection_is_ignored(without: Removal | None) ->
     assert (solo.core.commit_index > 1) is bool(without)
 
 
-@pytest.mark.parametrize("without", [None, guards.incarnations], indirect=True)
+@pytest.mark.parametrize("without", [None, guards.ignore_incarnations], indirect=True)
 def test_votes_and_acknowledgements_of_another_incarnation_are_ignored(without: Removal | None) -> None:
     solo = Solo()
     first = solo.build_init_command({"a": "a-1", "b": "b-1", "c": "c-1"})
