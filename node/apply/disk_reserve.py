@@ -4,8 +4,9 @@ A full disk thus leads to refusals and never to a crash. All estimates are upper
 (deletes, unpins, rollbacks and ticks) are accepted even if only the ballast is left, so that a full cluster can be
 emptied. The ballast is a file that reserves disk space for emergencies.
 
-A *slot* is the location of one page in a heap. *Staged parts* are the writes of a large transaction that earlier
-entries have carried.
+A *slot* is the location of one page in a heap. A heap's `free_slots` are available without growing its file, whereas
+`slots_left` includes all possible growth. *Staged parts* are the writes of a large transaction that earlier entries
+have carried.
 """
 
 from __future__ import annotations
@@ -36,6 +37,10 @@ UNDO_RECORD_OVERHEAD_BYTES: Final = 512  # The overhead of an undo record with o
 UNDO_RANGE_BYTES: Final = 96  # The overhead of each further range and its pages.
 SMALL_COMMAND_BYTES: Final = 16 << 10  # The journal always has capacity for a command of this size.
 STAGED_HEADROOM_BYTES: Final = 256 << 20  # With this much headroom, a commit of staged parts needs no estimate.
+CONCURRENT_WRITE_BYTES: Final = 1 << 30  # What others may write before the capacity is measured again.
+ENCODED_WRITE_BYTES_MIN: Final = 8  # Estimates assume at most one write per this many bytes of a command.
+PARTIAL_PAGES_PER_WRITE: Final = 2  # A write may cover part of a page at both ends.
+RESIZE_SLOTS: Final = 1  # A resize may copy the new last page.
 
 
 def quick_slot_bound(operations: list[LogOperation], raw_bytes: int) -> float:
@@ -48,7 +53,7 @@ def quick_slot_bound(operations: list[LogOperation], raw_bytes: int) -> float:
     for operation in operations:
         if type(operation) is not Tx or operation.stage_parts:
             return inf
-        slot_count += 2 * len(operation.writes) + 1
+        slot_count += PARTIAL_PAGES_PER_WRITE * len(operation.writes) + RESIZE_SLOTS
     return slot_count
 
 
@@ -60,11 +65,11 @@ def slots_needed(registry: Registry, operations: list[LogOperation]) -> dict[int
         if type(operation) is CreateSpaceOp:
             new_space_page_sizes[operation.space] = operation.page_size or PAGE_SIZE_DEFAULT
             slots_by_size.setdefault(new_space_page_sizes[operation.space], 1)
-        if type(operation) is RecallSpacesOp:
+        if type(operation) is RecallSpacesOp:  # It writes older states for a rollback.
             for older_state in operation.spaces:
                 page_size = registry.spaces.page_size(older_state.uid) or PAGE_SIZE_DEFAULT
                 slots_by_size[page_size] = (
-                    slots_by_size.get(page_size, 0) + _slots_for_writes(older_state.writes, page_size) + 1
+                    slots_by_size.get(page_size, 0) + _slots_for_writes(older_state.writes, page_size) + RESIZE_SLOTS
                 )
                 if operation.stage in registry.stages.stages:
                     parts = registry.stages.stages[operation.stage].parts.values()
@@ -87,8 +92,8 @@ def slots_needed(registry: Registry, operations: list[LogOperation]) -> dict[int
 
 
 def _slots_for_writes(writes: Sequence[tuple[int, bytes | memoryview]], page_size: int) -> int:
-    """Returns an upper bound of the pages written. Each write may cover part of a page at both ends."""
-    return 2 * len(writes) + sum(len(block) for _, block in writes) // page_size
+    """Returns an upper bound of the pages written."""
+    return PARTIAL_PAGES_PER_WRITE * len(writes) + sum(len(block) for _, block in writes) // page_size
 
 
 def slots_for_rollbacks(registry: Registry, operations: list[LogOperation]) -> dict[int, int]:
@@ -153,11 +158,12 @@ class DiskReserve:
         assumed to consist entirely of one-byte writes, which can be checked without decoding it.
         """
         heaps = self.registry.heaps.heaps.values()
-        # This allows for one write per 8 bytes of the command, and two pages per write.
-        worst_case_bytes = len(raw) * 2 * max((heap.page_size for heap in heaps), default=PAGE_SIZE_DEFAULT) // 8
+        largest_page_size = max((heap.page_size for heap in heaps), default=PAGE_SIZE_DEFAULT)
+        worst_case_bytes = len(raw) * PARTIAL_PAGES_PER_WRITE * largest_page_size // ENCODED_WRITE_BYTES_MIN
         available_bytes = min([free_bytes, *(heap.slots_left * heap.page_size for heap in heaps)])
         headroom_bytes = available_bytes - self.spare_bytes - worst_case_bytes
         if headroom_bytes > STAGED_HEADROOM_BYTES:
+            # At worst, a rollback copies every stored page.
             used_bytes = sum(heap.used_slots * heap.page_size for heap in heaps) + self.registry.restored_bytes
             if headroom_bytes > used_bytes or not may_roll_back(raw):
                 return 0
@@ -166,8 +172,10 @@ class DiskReserve:
         for page_size, slot_count in slots_for_rollbacks(self.registry, operations).items():
             slots_by_size[page_size] = slots_by_size.get(page_size, 0) + slot_count
         if not any(map(needs_disk_space, operations)):
-            # Deletes, rollbacks and the like may use all free space and half of the ballast.
-            growth_bytes = self._heap_growth_bytes(slots_by_size, 0) + max(0, len(raw) - SMALL_COMMAND_BYTES)
+            # Deletes, rollbacks and the like may use all free space and half of the ballast (`held_bytes`).
+            growth_bytes = self._heap_growth_bytes(slots_by_size, spare_bytes=0) + max(
+                0, len(raw) - SMALL_COMMAND_BYTES
+            )
             return growth_bytes - self.registry.heaps.held_bytes() // 2 if growth_bytes else 0
         return self._required_free_bytes(slots_by_size, len(raw) + undo_bytes_needed(operations))
 
@@ -176,15 +184,16 @@ class DiskReserve:
         heaps = list(self.registry.heaps.heaps.values())
         largest_heap = max(heaps, key=lambda heap: heap.used_slots * heap.page_size, default=None)
         page_size = PAGE_SIZE_DEFAULT if largest_heap is None else largest_heap.page_size
-        needed_bytes = self._required_free_bytes({page_size: 2}, 2 * page_size)
+        needed_bytes = self._required_free_bytes({page_size: PARTIAL_PAGES_PER_WRITE}, log_bytes=2 * page_size)
         free_bytes = self.disk.free_bytes(self.directory)
         free_slot_bytes = sum(heap.free_slots * heap.page_size for heap in heaps)
         used_bytes = sum(heap.used_slots * heap.page_size for heap in heaps) + self.registry.restored_bytes
         available_bytes = min([free_bytes, *(heap.slots_left * heap.page_size for heap in heaps)])
         headroom_bytes = available_bytes - self.spare_bytes - used_bytes
+        largest_page_size = max((heap.page_size for heap in heaps), default=PAGE_SIZE_DEFAULT)
         # This is the same worst case as in `bytes_needed_for`.
-        growth_per_command_byte = 2 * max((heap.page_size for heap in heaps), default=PAGE_SIZE_DEFAULT) // 8
-        safe_command_bytes = max(0, headroom_bytes - 4 * STAGED_HEADROOM_BYTES) // growth_per_command_byte
+        growth_per_command_byte = PARTIAL_PAGES_PER_WRITE * largest_page_size // ENCODED_WRITE_BYTES_MIN
+        safe_command_bytes = max(0, headroom_bytes - CONCURRENT_WRITE_BYTES) // growth_per_command_byte
         return DiskCapacity(
             free_bytes, int(needed_bytes) if needed_bytes < inf else 0, free_slot_bytes, safe_command_bytes
         )

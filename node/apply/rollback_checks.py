@@ -35,7 +35,7 @@ from lastgood_server.node.writes.transact import (
 FindSpace: TypeAlias = Callable[[str], SpaceState | None]  # Apply and readers each have their own lookup by name.
 
 
-def _space_to_revert(
+def _find_and_check_space(
     registry: Registry, operation: RollbackOp | AdoptOp, find_space: FindSpace
 ) -> SpaceState | Refusal:
     """Checks the conditions that `RollbackOp` and `AdoptOp` have in common, and returns the space."""
@@ -62,7 +62,7 @@ def check_adopt(
     registry: Registry, adopt: AdoptOp, find_space: FindSpace
 ) -> tuple[SpaceState, SnapshotState] | Refusal:
     """Checks the conditions of an `AdoptOp`, and finds the snapshot of the other space."""
-    space = _space_to_revert(registry, adopt, find_space)
+    space = _find_and_check_space(registry, adopt, find_space)
     if isinstance(space, Refusal):
         return space
     if adopt.label is not None and (refusal := check_label(adopt.label)) is not None:
@@ -90,7 +90,7 @@ def check_rollback(
     registry: Registry, rollback: RollbackOp, find_space: FindSpace
 ) -> tuple[SpaceState, SnapshotState | None] | Refusal:
     """Checks the conditions of a rollback. Returns the space and the target snapshot, which is None for an LVC."""
-    space = _space_to_revert(registry, rollback, find_space)
+    space = _find_and_check_space(registry, rollback, find_space)
     if isinstance(space, Refusal):
         return space
     if (rollback.snapshot is None) == (rollback.to_lvc is None):

@@ -25,6 +25,7 @@ EXPIRED_KEYS_PER_SLICE: Final = 64
 def run_due_timers(registry: Registry, catalogue: Catalogue) -> Iterator[None]:
     """Runs everything that is due at `registry.now_ms`, yielding between slices."""
     now_ms = registry.now_ms
+    # A timer is stale if its subject no longer needs it.
     if registry.has_stale_timers:
         yield from registry.drop_stale_timers()
     while registry.timers and registry.timers[0][0] <= now_ms:
@@ -35,7 +36,7 @@ def run_due_timers(registry: Registry, catalogue: Catalogue) -> Iterator[None]:
         elif kind == SNAPSHOT_INTERVAL:
             space = registry.by_uid.get(int(subject))
             if space is not None:
-                yield from space.table.materialize_in_slices()
+                yield from space.table.materialize_in_slices()  # Finishes work that a rollback has deferred.
             catalogue.take_interval_snapshot(int(subject), due_ms)
         elif kind == DELETED_SPACE_TTL:
             yield from catalogue.purge_if_expired(int(subject))

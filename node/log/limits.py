@@ -12,8 +12,8 @@ RING_MAX: Final = 65_536  # The largest number of snapshots of one kind (a *ring
 POSITION_BITS: Final = 12
 
 HOUR_MS = 3_600_000
-# The lifetime of the idempotency keys that nodes derive for saves. With `key_ttl_ms`, a few hundred saves per second
-# would fill the table.
+# The lifetime of the idempotency keys that nodes derive for saves. It is shorter than `key_ttl_ms`, because a few
+# hundred saves per second would otherwise reach `keys_max`.
 PUT_KEY_TTL_MS: Final = 300_000
 LEGACY_SPACES_MAX = 100_000  # The default below level PACKED_SPACES.
 SPACES_MAX = 10_000_000  # The default from that level on.

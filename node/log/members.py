@@ -13,7 +13,7 @@ class MemberRecord(msgspec.Struct, array_like=True, frozen=True):
     """One member of the cluster. A member that is not a `voter` is a learner, and does not count towards the quorum.
 
     `incarnation` is the random ID of its data directory, and is empty until the member has connected. `raft` and `bulk`
-    are host:port addresses and `http` is a URL. An empty address is unknown.
+    (for snapshot transfers) are host:port addresses and `http` is a URL. An empty address is unknown.
 
     `since` is the number of the configuration that added or updated the member. While it is 0, the addresses in each
     node's configuration file take precedence. Otherwise, the addresses in this record do.

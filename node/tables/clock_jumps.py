@@ -33,7 +33,7 @@ class ClockJumps:
     """Tracks the jumps of the wall time in the log. Only apply modifies it."""
 
     def __init__(self) -> None:
-        self._periods = deque([ClockPeriod()], JUMPS_MAX)
+        self._periods = deque([ClockPeriod()], maxlen=JUMPS_MAX)
         self._wall_offset_ms: int | None = None  # wall time minus replicated time, at the newest entry
         self.is_live = False  # whether entries are applied as they are committed, rather than replayed from the journal
         self._was_live = False  # the value of `is_live` when the newest entry was applied
@@ -51,6 +51,7 @@ class ClockJumps:
         jump_ms = 0 if self._wall_offset_ms is None else wall_ms - now_ms - self._wall_offset_ms
         if -JUMP_THRESHOLD_MS <= jump_ms <= JUMP_THRESHOLD_MS:
             return []
+        # During a replay of the journal, every forward jump counts as downtime.
         follows_downtime = jump_ms > (CLOCK_CORRECTION_MS_MAX if self._was_live else 0)
         return [
             self._periods[-1]._replace(until_ms=wall_ms - jump_ms),
@@ -66,11 +67,12 @@ class ClockJumps:
         periods[-1:] = self._periods_around_jump(now_ms, wall_ms) or periods[-1:]
         at_ms = wall_ms - ms
         later_periods = list[ClockPeriod]()
+        # Walk back through the periods, and cancel out each jump during which no time elapsed.
         while len(periods) > 1 and at_ms < periods[-1].from_ms:
             later_periods.append(periods.pop())
             if not later_periods[-1].follows_downtime:
                 at_ms += periods[-1].until_ms - later_periods[-1].from_ms
-            elif at_ms > periods[-1].until_ms:
+            elif at_ms > periods[-1].until_ms:  # The time falls within the downtime.
                 break
         is_ambiguous = any(period.from_ms <= at_ms <= period.until_ms for period in later_periods)
         return None if is_ambiguous else at_ms

@@ -94,6 +94,7 @@ class KvBook:
         """Returns the start and stop of a prefix in the sorted list of keys, which includes tombstones."""
         sorted_keys = self._sorted_keys
         first = bisect_left(sorted_keys, prefix)
+        # The stop is the first key from there on that lacks the prefix.
         return first, bisect_left(sorted_keys, True, first, key=lambda key: not key.startswith(prefix))
 
     def below(self, prefix: str, start: str = "") -> Iterator[tuple[str, KvRow]]:

@@ -13,7 +13,7 @@ import msgspec
 from blake3 import blake3
 
 ANCESTORS_MAX: Final = 16
-# A recovery adds this to each counter, which skips as many values as a million per second would use in twelve days.
+# A recovery adds this to each counter. At a million increments per second, it covers twelve days of lost changes.
 # JSON's largest exact integer, 2^53, allows 8,191 such jumps.
 RECOVERY_COUNTER_JUMP: Final = 1 << 40
 

@@ -1,6 +1,6 @@
 """Maps a wall time to a position in the log: the newest entry at the moment when the leader's clock showed that time.
 
-There is a row for the first entry of each second, and one for each entry that raised `Registry.counter`, which
+There is a row for the first entry of each second, and one for each entry that raised `Registry.epoch_counter`, which
 includes every entry that creates, deletes or restores a space. A search of the rows therefore also determines exactly
 which spaces existed at that time.
 
@@ -84,7 +84,7 @@ class LogClock:
                 column.pop()
         if wall_times and wall_ms < wall_times[-1]:
             if wall_ms // SECOND_MS == wall_times[-1] // SECOND_MS:
-                wall_ms = wall_times[-1]
+                wall_ms = wall_times[-1]  # A step back within one second is ignored.
             else:
                 self._backward_jump_rows.append(len(wall_times))
         wall_times.append(wall_ms)
@@ -131,7 +131,7 @@ class LogClock:
             stop = start
         next_row = bisect_right(wall_times, at_ms, start, stop)
         if next_row == len(wall_times):
-            return LogTime(at_ms)
+            return LogTime(at_ms)  # Every entry had happened by then.
         next_key = self._indexes[next_row] << POSITION_BITS
         counter = self._counters[next_row]
         if not next_row:  # The time precedes all rows.
@@ -146,7 +146,7 @@ class LogClock:
         row = bisect_right(self._indexes, index)
         key = (index + 1) << POSITION_BITS
         counter = self._counters[row] if row < len(self._counters) else FAR_FUTURE
-        return LogTime(at_ms, key, key, counter if row else 0, counter)
+        return LogTime(at_ms, first=key, stop=key, counter_min=counter if row else 0, counter_max=counter)
 
     # ------------------------------------------------------------ freezing and recovery
 

@@ -41,7 +41,7 @@ class RowsImage(NamedTuple):
     """A frozen copy of either all rows of a table, or those that have changed since the previous freeze."""
 
     rows: dict[Any, Any]
-    deleted_names: frozenset[Any] = frozenset()  # names of the deleted rows
+    deleted_names: frozenset[Any] = frozenset()
 
 
 class Rows(Generic[Name, Row]):

@@ -34,7 +34,7 @@ def with_space(refusal: Refusal, name: str) -> Refusal:
 
 
 def _check_part(registry: Registry, space: SpaceState, part: Tx) -> Refusal | None:
-    # The client's ETag is checked before the version from which a node computed the ranges.
+    # The ETag is the client's condition, so it is checked before `part.lvc`, which a node has added.
     refusal = (
         check_owner(space, part.owner if isinstance(part, OwnedTx) else 0)
         or (check_etag(space, part.etag) if part.etag else None)
@@ -45,10 +45,10 @@ def _check_part(registry: Registry, space: SpaceState, part: Tx) -> Refusal | No
 
 def _check_updates(registry: Registry, spaces: Sequence[SpaceState]) -> Refusal | None:
     """Refuses the transaction if the rollback of an open update would undo only some of its parts."""
-    name_by_update = {_undoing_update(registry, space): space.name for space in spaces}
+    name_by_update = {_update_that_would_undo(registry, space): space.name for space in spaces}
     if len(name_by_update) <= 1:
         return None
-    update_id = max(name_by_update)
+    update_id = max(name_by_update)  # A real update, because 0 stands for none.
     covered_name = name_by_update[update_id]
     other_name = name_by_update[min(name_by_update)]
     detail = (
@@ -58,7 +58,7 @@ def _check_updates(registry: Registry, spaces: Sequence[SpaceState]) -> Refusal 
     return Refusal("update_in_progress", detail, {"update": update_id, "space": covered_name})
 
 
-def _undoing_update(registry: Registry, space: SpaceState) -> int:
+def _update_that_would_undo(registry: Registry, space: SpaceState) -> int:
     """Returns the open update whose failure would undo a write to the space, or 0.
 
     A failed update also deletes the spaces that were created under its prefix in the meantime.

@@ -24,6 +24,7 @@ from lastgood_server.node.tables.keys import (
 )
 
 READ_BYTES_MAX: Final = 8 << 20  # The total size of the values that one list of steps may read.
+QUOTED_KEY_CHARS_MAX: Final = 80  # Error messages shorten invalid keys to this length.
 TREE_VERBS: Final = frozenset({"delete-tree", "get-tree"})
 EMPTY_ROW: Final = KvRow(None, 0, 0, 0)  # The result of `get-or-empty` for a key that does not exist.
 
@@ -34,8 +35,12 @@ def check_key(key: str) -> str | None:
     if not size:
         return "a key is missing"
     if key.startswith("/"):
-        return f"key {key[:80]!r} begins with a slash"
-    return f"key {key[:80]!r}… has {size} bytes, at most {KEY_BYTES_MAX}" if size > KEY_BYTES_MAX else None
+        return f"key {key[:QUOTED_KEY_CHARS_MAX]!r} begins with a slash"
+    return (
+        f"key {key[:QUOTED_KEY_CHARS_MAX]!r}… has {size} bytes, at most {KEY_BYTES_MAX}"
+        if size > KEY_BYTES_MAX
+        else None
+    )
 
 
 def check_steps(steps: list[KvStep]) -> Refusal | None:

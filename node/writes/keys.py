@@ -95,8 +95,8 @@ class KeyChanges:
         since_seq = key_table.meta.log_seq
         index = key_table.next_index(entry.index)
         # Keys that were created during the update have no saved row, and are deleted.
-        current_keys = dict.fromkeys(key for key, _ in key_table.below(covered_keys.prefix))
-        yield from restore_rows(key_table, current_keys | covered_keys.rows, index)
+        deletions = dict.fromkeys(key for key, _ in key_table.below(covered_keys.prefix))
+        yield from restore_rows(key_table, deletions | covered_keys.rows, index)
         yield from key_table.commit(index, entry.wall_ms)
         emit_route_events(self.registry, entry, since_seq, reason)
 

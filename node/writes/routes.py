@@ -1,7 +1,8 @@
 """Detects changes of routes.
 
 The keys `route/<service>/…` determine which version of a service handles a user, so each change is recorded as an event
-with its author.
+with its author. `current` names the active version of the route, `<version>/rules` holds its rules, and `spaces` holds
+the name prefix of the service's spaces.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from lastgood_server.node.tables.keys import (
 )
 
 ROUTE_KEY_PREFIX: Final = "route/"
+EVENT_VERSION_BYTES_MAX: Final = 128  # An event truncates a longer version name.
 
 
 def rerouted_space_prefixes(key_table: KvBook, since_seq: int) -> list[str]:
@@ -44,6 +46,8 @@ def emit_route_events(registry: Registry, entry: ApplyContext, since_seq: int, r
     key_paths = [key.split("/", 2) for key in changed_keys if key.startswith(ROUTE_KEY_PREFIX)]
     for service in sorted({path[1] for path in key_paths if len(path) > 2}):
         row = key_table.get(f"{ROUTE_KEY_PREFIX}{service}/current")
-        version = None if row is None or row.value is None else row.value[:128].decode("utf-8", "replace")
+        version = (
+            None if row is None or row.value is None else row.value[:EVENT_VERSION_BYTES_MAX].decode("utf-8", "replace")
+        )
         body = {"service": service, "version": version, "reason": reason}
         registry.events.add(entry.index, "route.changed", "", entry.wall_ms, body)

@@ -3,7 +3,7 @@
 The effect must equal that of calling `transact.touch_page` and copying the bytes for each page, which
 tests/unit/node/writes/test_whole_pages.py verifies.
 
-transact.py explains leaves, slots and marks.
+A *leaf* holds the page table entries of 256 pages. A page's *slot* is its location in the heap, or 0 if it is absent.
 """
 
 from __future__ import annotations
@@ -32,7 +32,8 @@ def read_before_image(heap: Heap, slots: U32Array, nbytes: int) -> tuple[bytes, 
     The caller must have verified the checksums of the pages.
     """
     page_size = heap.page_size
-    present_pages = np.flatnonzero(slots[: -(-nbytes // page_size)])
+    requested_pages = -(-nbytes // page_size)  # Rounded up.
+    present_pages = np.flatnonzero(slots[:requested_pages])
     if not len(present_pages):
         return b"", nbytes
     page_count = int(present_pages[-1]) + 1
@@ -48,7 +49,7 @@ def replace_pages(
     Appends to `page_entries` the undo entries of the pages that transaction `lvc` modifies for the first time.
     """
     heap = space.heap
-    start = page & 255
+    start = page & 255  # The index within the leaf.
     stop = start + len(block) // space.page_size
     slots = leaf.slots[start:stop]
     versions = leaf.versions[start:stop]
