@@ -20,7 +20,7 @@ from click.testing import CliRunner
 import lastgood
 from lastgood_server.tools.cli.client import Failure, retry_while_guarded
 from lastgood_server.tools.cli.main import cli
-from lastgood_server.tools.cli.output import Output, announce_if_slow, shell_quote
+from lastgood_server.tools.cli.output import Output, announce_if_slow, print_notices, shell_quote
 
 
 def test_control_characters_in_backup_names_are_escaped(tmp_path: Path) -> None:
@@ -159,3 +159,12 @@ async def test_request_blocked_by_an_update_is_retried_only_for_guards(
     else:
         assert await retry_while_guarded(store, rollback) == "went back"
     assert times == asked
+
+
+@pytest.mark.parametrize(("is_terminal", "line_count"), [(True, 4), (False, 3)])
+def test_advice_about_recent_writers_is_wrapped_only_on_a_terminal(capsys, monkeypatch, is_terminal, line_count):
+    monkeypatch.setenv("COLUMNS", "80")
+    monkeypatch.setattr("sys.stderr.isatty", lambda: is_terminal)
+    writer = SimpleNamespace(client="game/2.4", address="127.0.0.1", wrote="2027-01-01T00:00:00.000Z")
+    print_notices(SimpleNamespace(writers=[writer]))
+    assert len(capsys.readouterr().err.splitlines()) == line_count
