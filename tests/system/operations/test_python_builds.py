@@ -72,4 +72,4 @@ def test_up_reports_an_unexpected_raft_link_error(name, python_with, tmp_path):
     assert f"can't be set up: AttributeError: module 'lastgood.linux' has no attribute '{name}'" in said
     lines = (cluster.folder / said.split()[1].rstrip(":") / "node.log").read_text().splitlines()
     (logged,) = [json.loads(line) for line in lines if '"raft.link_failed"' in line]
-    assert "network.py" in logged["error"]["trace"]
+    assert f"linux.{name}" in logged["error"]["trace"]
