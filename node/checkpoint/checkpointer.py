@@ -14,7 +14,7 @@ An *install* uses the same phases to replace the state with one that a snapshot 
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -23,8 +23,8 @@ import msgspec
 from lastgood_server.node.checkpoint.ballast import Ballast
 from lastgood_server.node.checkpoint.content_digest import ContentDigest
 from lastgood_server.node.checkpoint.row_index import CheckpointPlan, RowIndex
-from lastgood_server.node.checkpoint.rows import U64_PAIR, WINDOW, WindowRow, decode, verify_and_strip_checksum
-from lastgood_server.node.checkpoint.store import CheckpointBackend, CheckpointDiskFull, no_fault
+from lastgood_server.node.checkpoint.rows import STATE, U64_PAIR, WINDOW, WindowRow, decode, verify_and_strip_checksum
+from lastgood_server.node.checkpoint.store import CheckpointBackend, CheckpointDiskFull, Row, no_fault
 from lastgood_server.node.machine import StateMachine
 from lastgood_server.node.state.image import Base, FrozenState
 from lastgood_server.node.state.packed import AnyImage, Packed
@@ -54,6 +54,7 @@ class Storage:
     row_index: RowIndex
     base: Base | None
     recovered_state: FrozenState | None
+    incarnation_row: Row | None = None  # identifies the data directory to which the checkpoint file belongs
 
 
 class CheckpointRun:
@@ -207,13 +208,19 @@ class Checkpointer:
         store = self.storage.store
         ballast = self.storage.ballast
         write = store.rewrite_file if run.rewrites_file else store.write
+
+        def get_changes() -> Iterator[tuple[str, Iterable[Row] | None]]:
+            yield from plan.tables(run.base, run.mark.tail)
+            if run.rewrites_file and self.storage.incarnation_row is not None:
+                yield STATE, [self.storage.incarnation_row]
+
         try:
-            write(lambda: plan.tables(run.base, run.mark.tail))
+            write(get_changes)
         except CheckpointDiskFull:
             if not ballast.held_bytes:
                 raise
             ballast.release()  # the reserve exists for this case, because a checkpoint frees more space than it uses
-            write(lambda: plan.tables(run.base, run.mark.tail))
+            write(get_changes)
         ballast.refill()
 
     def _read_window_columns(self, uid: int, first_lvc: int) -> tuple[bytes, ...]:

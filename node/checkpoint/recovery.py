@@ -139,8 +139,11 @@ def open_storage(
             # This must precede recovery, which truncates the undo log to match the checkpoint.
             _check_incarnation(store, incarnation)
         storage = _recover_storage(store, undo, ballast, heaps)
-        if incarnation != NO_INCARNATION and store.get(STATE, INCARNATION_KEY) is None:
-            store.write(lambda: [(STATE, [(INCARNATION_KEY, append_checksum(INCARNATION_KEY, incarnation))])])
+        if incarnation != NO_INCARNATION:
+            incarnation_row = (INCARNATION_KEY, append_checksum(INCARNATION_KEY, incarnation))
+            storage.incarnation_row = incarnation_row
+            if store.get(STATE, INCARNATION_KEY) is None:
+                store.write(lambda: [(STATE, [incarnation_row])])
         cleanup.pop_all()  # on success, everything stays open
     return storage
 
