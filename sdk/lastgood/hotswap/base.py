@@ -588,7 +588,7 @@ class BaseHost(ABC, Generic[G]):
                 if elapsed_s < limit_s:
                     return
                 swap.warnings.append(f"the effects of {swap.uncounted_calls} calls are lost")
-        self._report_event(StepFailed(f"0 ticks were made in {limit_s:g} s", reason=Reason.UNUSED))
+        self._report_event(StepFailed(f"the new version ran no ticks in {limit_s:g} s", reason=Reason.UNUSED))
 
     async def _end_swap(self, swap: Swap) -> Outcome:
         """Rolls back the guard after a failure, unloads the unused version, and frees the host for the next swap."""

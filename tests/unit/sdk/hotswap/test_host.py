@@ -212,7 +212,7 @@ async def test_a_probation_without_ticks_ends(tmp_path: Path) -> None:
     async with made(tmp_path, limits=limits(probation_s=SHORT_S)) as host:
         await host.tick()
         outcome = await host.swap(plugins.good(tmp_path))
-        assert (outcome.reason, outcome.error) == (Reason.UNUSED, "0 ticks were made in 0.05 s")
+        assert (outcome.reason, outcome.error) == (Reason.UNUSED, "the new version ran no ticks in 0.05 s")
         assert host.state == {"turn": 1, "by": "v1"} and host.version == "v1"
 
 
