@@ -30,9 +30,9 @@ def main(directory: str, *extras: str) -> int:
         return 1
     venv = Path(directory)
     python = venv / "bin" / "python"
-    description = "lastgood and the tools of its tests" if extras else "lastgood"
+    description = "lastgood and its development tools" if extras else "lastgood"
     print(
-        f"installing {description} in {venv}: once, a minute or two, longer on a slow line or a busy machine",
+        f"installing {description} in {venv}; this usually takes 1-2 minutes",
         flush=True,
     )
     started_at = time.monotonic()

@@ -22,7 +22,7 @@ async def main(endpoints: str) -> None:
         rollback = await room.rollback("v2.3.0", reason="score is broken")
         print("after the rollback:", await room.read())
         # `left_snapshot` holds the state that the rollback replaced, so that it can be undone.
-        print(f"{rollback.pages_reverted} page reverted; what was left is kept as snapshot {rollback.left_snapshot}")
+        print(f"{rollback.pages_reverted} page reverted; the replaced state is in snapshot {rollback.left_snapshot}")
 
         async for record in room.wal():
             print(f"  {record.log_seq}: {record.kind} lvc {record.lvc}")

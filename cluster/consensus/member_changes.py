@@ -29,7 +29,7 @@ from lastgood_server.cluster.consensus.seams import (
 from lastgood_server.node.log.commands import Configure, RequestId, encode_command
 from lastgood_server.node.log.members import MEMBERS_MAX, Configuration, MemberRecord
 
-PREVIOUS_CHANGE_PENDING: Final = NotSubmitted("the change before is not committed yet")
+PREVIOUS_CHANGE_PENDING: Final = NotSubmitted("the previous change is not committed yet")
 
 
 class MembershipChanger:
@@ -73,7 +73,7 @@ class MembershipChanger:
         if conflict is not None:
             return done(conflict)
         if len(configuration.members) >= MEMBERS_MAX:
-            return done(MemberChangeDeclined("conflict", f"the cluster has {MEMBERS_MAX} members, that is the limit"))
+            return done(MemberChangeDeclined("conflict", f"the cluster has {MEMBERS_MAX} members, which is the limit"))
         learner = msgspec.structs.replace(member, incarnation="", voter=False, since=configuration.number + 1)
         return self._append(with_addresses.with_member(learner), done, request_id)
 
@@ -186,7 +186,7 @@ class MembershipChanger:
             return NotSubmitted("the leader is new and has not committed an entry of its term yet")
         if not self._membership.is_majority(peer.id for peer in self._responsive_voters()):
             voter_count = len(self._membership.voters)
-            return NotSubmitted(f"no majority of the {voter_count} voters answers")
+            return NotSubmitted(f"no majority of the {voter_count} voters is responding")
         return None
 
     def _conflicting_change(self, id_to_remove: str | None) -> MemberChangeDeclined | None:
@@ -211,8 +211,9 @@ class MembershipChanger:
             return None
         return MemberChangeDeclined(
             "conflict",
-            f"without {member_id} the cluster has the voters {', '.join(sorted(remaining_ids))}, of which only "
-            f"{', '.join(sorted(responsive_ids)) or 'none'} answer: no majority. Remove one that does not answer",
+            f"removing {member_id} would leave no majority of responsive voters "
+            f"(voters: {', '.join(sorted(remaining_ids))}; responsive: {', '.join(sorted(responsive_ids)) or 'none'}). "
+            "Remove an unresponsive member first",
         )
 
     def _responsive_voters(self) -> list[Progress]:

@@ -454,10 +454,10 @@ class Membership:
         name = settings.node_id
         if self.configuration is not None:
             return (
-                f"{name} was removed from the cluster: it neither votes nor serves. Stop it; or let it join again by "
+                f"{name} was removed from the cluster: it neither votes nor serves. Stop it, or add it again with "
                 f"`lastgood members add {name} …`."
             )
-        return f"{name} is not a member yet: run `lastgood members add {name} …` at a member; then it joins by itself."
+        return f"{name} is not a member yet: run `lastgood members add {name} …` against the cluster to let it join."
 
     # ---------------------------------------------------------------- opening the cluster
     @property

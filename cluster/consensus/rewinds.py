@@ -81,9 +81,9 @@ class RewindDetector:
             f"The journal of {name} is an older one, or its end is missing: {peer.id} heard it promise term {term} up "
             f"to entry {index}, but it began with term {self._start_term} and has entries up to {log.last_index}. "
             "Votes and acknowledgements since then are lost, so this node neither votes nor acknowledges. Nothing else "
-            "is lost as long as a majority of the members is whole. Stop it and put the newest data directory back; "
-            f"or, if that is gone, `lastgood members remove {name}` and then `lastgood members add {name} …` with an "
-            "empty directory."
+            "is lost as long as a majority of the members is intact. Stop it and restore the newest data directory, "
+            f"or, if that is gone, run `lastgood members remove {name}` and then `lastgood members add {name} …` with "
+            "an empty directory."
         )
         self._membership.step_down_if_ineligible()
 
@@ -101,8 +101,8 @@ class RewindDetector:
         self._membership.rewound = (
             f"{leader.id} leads, and lacks what {name} knows to be committed at entry {index}: acknowledged writes are "
             "lost on the other members, which were started from older copies of their disks. "
-            f"{name} still has them, and neither votes nor acknowledges. To go back to what it has, stop all nodes and "
-            "run `lastgood recover` on its data directory. To go on with what the others have, `lastgood members "
+            f"{name} still has them, and neither votes nor acknowledges. To keep these writes, stop all nodes and "
+            "run `lastgood recover` on its data directory. To continue without them, run `lastgood members "
             f"remove {name}` and then `lastgood members add {name} …` with an empty directory."
         )
         return self._membership.step_down_if_ineligible()

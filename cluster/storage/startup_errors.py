@@ -13,9 +13,9 @@ from lastgood_server.node.checkpoint.recovery import JOURNAL_DIRECTORY
 from lastgood_server.wal.checks import Corrupt
 
 REJOIN_ADVICE: Final = (
-    "Put the undamaged file back if there is one (only the newest copy will do), or let the member join anew: "
-    "`lastgood members remove {node}`, move {folder} away, `lastgood members add {node} …`, and start it with an empty "
-    "directory: it fetches everything from the others."
+    "Restore the file if you have an intact copy of its newest version. Otherwise, replace the member: run "
+    "`lastgood members remove {node}`, move {folder} away, run `lastgood members add {node} …`, and start the node "
+    "with an empty directory. It then copies all data from the other members."
 )
 
 
@@ -27,7 +27,7 @@ def journal_damaged(node: str, directory: str, damage: Corrupt) -> FolderDamaged
     return FolderDamaged(
         f"The journal is damaged: {damage}. It holds the votes that {node} gave and the entries that it acknowledged; "
         f"without all of them it could help to elect a leader that lacks acknowledged writes, so it does not start. "
-        f"Nothing is lost as long as a majority of the members is whole. "
+        f"Nothing is lost as long as a majority of the members is intact. "
         f"{REJOIN_ADVICE.format(node=node, folder=directory)}"
     )
 
@@ -37,7 +37,7 @@ def journal_missing(node: str, directory: str) -> FolderDamaged:
     return FolderDamaged(
         f"{directory}/{JOURNAL_DIRECTORY} has no segment, though {directory} has been in use as {node}: "
         f"the votes that {node} gave and the entries that it acknowledged are gone, so it does not start. "
-        "Nothing is lost as long as a majority of the members is whole. "
+        "Nothing is lost as long as a majority of the members is intact. "
         f"{REJOIN_ADVICE.format(node=node, folder=directory)}"
     )
 
@@ -45,17 +45,17 @@ def journal_missing(node: str, directory: str) -> FolderDamaged:
 def identity_damaged(node: str, directory: str, reason: str) -> FolderDamaged:
     """Returns the error for a journal that cannot be attributed to a node."""
     return FolderDamaged(
-        f"{reason}. It says to which node and incarnation the journal in {directory} belongs; with it the right to "
-        f"vote and to acknowledge is lost, so {node} does not start. The file never changes: any copy of this "
-        f"directory's own `identity` will do. {REJOIN_ADVICE.format(node=node, folder=directory)}"
+        f"{reason}. This file identifies the node and incarnation that own the journal in {directory}. Without it, "
+        f"{node} cannot safely vote or acknowledge entries, so it does not start. The file never changes, so any copy "
+        f"of this directory's own `identity` is valid. {REJOIN_ADVICE.format(node=node, folder=directory)}"
     )
 
 
 def only_copy_damaged(node: str, directory: str, damage: str) -> FolderDamaged:
     """Returns the error for a corrupt state in a single-node cluster, which has no peer to fetch a state from."""
     return FolderDamaged(
-        f"The state of {node} is damaged: {damage}. There is no other member to fetch it from, and the journal gave up "
-        f"what the checkpoint covered, so it is lost and {node} does not start. `lastgood verify {directory}` "
-        "names all that is damaged; put a copy of the directory back, or start with an empty one and "
-        "import what was exported."
+        f"The state of {node} is damaged: {damage}. There is no other member to fetch it from, and the journal no "
+        f"longer has the entries before the checkpoint, so the state is lost and {node} does not start. "
+        f"`lastgood verify {directory}` lists all damage. Restore a copy of the directory, or start with an empty "
+        "directory and restore a backup or an export."
     )

@@ -134,7 +134,7 @@ def run_room(endpoints: list[str], directory: Path) -> Iterator[tuple[str, subpr
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--players", type=int, default=1000)
-    parser.add_argument("--folder", help="where the data goes, in a temporary folder")
+    parser.add_argument("--folder", help="parent of the temporary data directory")
     arguments = parser.parse_args()
     print(f"starting three nodes, a room and {arguments.players} players …", flush=True)
     with (

@@ -131,7 +131,7 @@ class Room:
             persist_version(source, self.rules_path)
         text = f"{previous_version} → {outcome.version}"
         return self._record_and_respond(
-            text if outcome.live else f"{text} failed, {previous_version} goes on: {outcome.error}", outcome
+            text if outcome.live else f"{text} failed, {previous_version} keeps running: {outcome.error}", outcome
         )
 
     async def undo(self, _request: web.Request) -> web.Response:

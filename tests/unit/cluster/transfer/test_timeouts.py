@@ -105,7 +105,7 @@ def test_receiver_pings_and_shows_its_activity_during_a_long_comparison(world):
     node.local.index_for = slowly
     client = node.client([server.address], world.base_of(held), now=lambda: clock[0])
     client.run()
-    assert shown == ["this node compares its state with that of n1"] and client.receiver.resumes == 0
+    assert shown == ["this node is comparing its state with that of n1"] and client.receiver.resumes == 0
 
 
 def test_transfer_completes_with_a_sender_slower_than_the_initial_timeout(world):
