@@ -36,7 +36,7 @@ CONSISTENT_READ_TIMEOUT_S: Final = 3.0
 )
 @client_options
 def history(client: Client, limit: int) -> None:
-    """Show recent releases, updates, rollbacks and node faults, newest first.
+    """Show recent releases, updates, rollbacks, repairs and node failures, newest first.
 
     Node faults are limited to those that the responding node has seen since it started.
     """
