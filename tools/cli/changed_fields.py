@@ -44,6 +44,8 @@ def _print_report(client: Client, report: ChangedFields, prefix: str, limit: int
         _print_wrapped(out, note)
     for finding in report.unusual[: min(limit, SUGGESTIONS_MAX)]:
         out.say("")
+        if out.terminal:
+            out.paragraph(f"{finding.path}: {finding.change}")
         _suggest_rollback(client, report, prefix, finding)
 
 
@@ -65,7 +67,7 @@ def _suggest_rollback(client: Client, report: ChangedFields, prefix: str, findin
     command.append("--dry-run")
     client.out.say(f"Preview a rollback: {' '.join(map(shell_quote, command))}")
     if finding.where is None:
-        warning = "No condition expresses this change, so undamaged values would be rolled back too."
+        warning = "--where cannot select this kind of change, so undamaged values would be rolled back too."
         _print_wrapped(client.out, f"{warning} To keep them, use `lastgood repair`.")
     elif finding.baseline_saves:
         _print_wrapped(client.out, "The baseline has this change too, so the condition may also match valid values.")

@@ -79,6 +79,7 @@ def _print_event(out: Output, event: lastgood.Happening) -> None:
             details.append(f"{undo_label}: {undo_command}")
         out.say("; ".join([f"{format_moment(event.at)}  {summary}", *details]))
         return
+    summary = summary.replace("no node leads", "no leader was known")
     summary = re.sub(" leads$", " became the leader", summary.replace(" below '", " with prefix '"))
     out.paragraph(f"{format_moment(event.at)}  {summary}")
     out.paragraph("; ".join(details), indent="  ")

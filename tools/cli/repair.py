@@ -22,6 +22,7 @@ from lastgood_server.tools.cli.rollback import read_space_names
 from lastgood_server.tools.cli.state import change_text
 
 FIRST_LINE_DELAY_S: Final = 2.0
+SPACES_PER_REASON_MAX: Final = 3
 
 
 def _parse_moment(context: click.Context, option: click.Parameter, text: str | None) -> str | None:
@@ -167,13 +168,30 @@ def repair(
         raise click.exceptions.Exit(1)
 
 
+def _print_skipped(out: Output, reasons_by_space: dict[str, str]) -> None:
+    """Groups the spaces by reason on a terminal, so that a common reason does not hide a rare one."""
+    if not out.terminal:
+        for space, reason in reasons_by_space.items():
+            out.say(f"left: {space}: {reason}")
+        return
+    spaces_by_reason: dict[str, list[str]] = {}
+    for space, reason in reasons_by_space.items():
+        spaces_by_reason.setdefault(reason, []).append(space)
+    for reason, spaces in spaces_by_reason.items():
+        unlisted_count = len(spaces) - SPACES_PER_REASON_MAX
+        suffix = f" and {unlisted_count:,} more" if unlisted_count > 0 else ""
+        out.paragraph(f"skipped {', '.join(spaces[:SPACES_PER_REASON_MAX])}{suffix}: {reason}")
+    if any(len(spaces) > SPACES_PER_REASON_MAX for spaces in spaces_by_reason.values()):
+        out.say("Use --json to list all skipped spaces.")
+
+
 def _print_report(out: Output, name: str, report: lastgood.Repaired, *, undo: bool, dry_run: bool) -> None:
     verb = "undone" if undo else "repaired"
     counts = [f"{len(report.changed):,} of {report.seen:,} spaces {'would be ' if dry_run else ''}{verb}"]
     if report.earlier:
         counts.append(f"{report.earlier:,} {verb} by an earlier run")
     if report.left:  # the spaces that were skipped
-        counts.append(f"{len(report.left):,} left")
+        counts.append(f"{len(report.left):,} {'skipped' if out.terminal else 'left'}")
     if report.thinned:
         counts.append(f"{len(report.thinned):,} WITH MISSING STEPS")
     out.say("; ".join(counts))
@@ -185,7 +203,6 @@ def _print_report(out: Output, name: str, report: lastgood.Repaired, *, undo: bo
         out.table(["space", "differs"], rows)
     if len(report.changed) > len(report.examples):
         out.say(f"… ({len(report.examples)} of {len(report.changed):,}; --json names all)")
-    for space, reason in report.left.items():
-        out.say(f"left: {space}: {reason}")
+    _print_skipped(out, report.left)
     if not undo and not dry_run and (report.changed or report.earlier):
         out.say(f"undo it: lastgood repair {shell_quote(name)} --undo")

@@ -162,7 +162,9 @@ def pin(client: Client, space_at: tuple[str, str | None], ref: str | None, holde
     """Keep a snapshot until it is unpinned."""
     space, ref = _select_snapshot(space_at, ref)
     snapshot = client.run_on_space(space, lambda handle: handle.pin(ref, holder))
-    client.out.line(snapshot, f"snapshot {snapshot.id} is pinned by {', '.join(snapshot.pins)}")
+    holders = ", ".join(snapshot.pins)
+    attribution = f"(holders: {holders})" if client.out.terminal else f"by {holders}"
+    client.out.line(snapshot, f"snapshot {snapshot.id} is pinned {attribution}")
 
 
 @snapshot.command("unpin", epilog="\b\nExample:\n  lastgood snapshot unpin room-17 @v2.3.0 --holder release-notes")

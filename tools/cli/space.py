@@ -299,7 +299,14 @@ def _print_space(out: Output, info: lastgood.SpaceInfo, *extra_rows: tuple[str, 
     policy = msgspec.structs.asdict(info.policy)
     if out.terminal:
         policy_rows = [(f"policy.{name}", _setting_text(name, value)) for name, value in policy.items()]
-        rows = labelled_fields(info, fields.removesuffix(" policy"), size=size_text, page_size=size_text)
+        rows = labelled_fields(
+            info,
+            fields.removesuffix(" policy"),
+            size=size_text,
+            page_size=size_text,
+            dirty_pages=lambda count: f"{count:,} since the last snapshot",
+            dirty_ratio=lambda ratio: f"{100 * ratio:.3g}% since the baseline",
+        )
         out.labelled_values([*rows, *extra_rows, *policy_rows])
         return
     policy_text = " ".join(f"{name}={value}" for name, value in policy.items())

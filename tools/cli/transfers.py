@@ -49,6 +49,9 @@ def transfers(client: Client) -> None:
     rate_formatters = dict.fromkeys(("rate_bytes_per_s", "limit_bytes_per_s"), rate_text)
 
     def print_text() -> None:
+        if client.out.terminal and not rows and not failures:
+            client.out.say("no transfers in the last ten minutes")
+            return
         client.out.show(rows, columns, **size_formatters, **rate_formatters)
         for row in rows:
             if row["reason"] is not None:
