@@ -539,8 +539,10 @@ def _print_matches(out: Output, report: lastgood.SpacesRolledBack, path: str | N
     if not has_moment and report.changed and not skipped_matches:
         summary += f"; each has a good {'value' if path else 'state'}"
     out.say(summary)
-    for preview in previews[:ITEMS_SHOWN_MAX]:
-        out.say(_preview_line(preview))
+    shown_previews = previews[:ITEMS_SHOWN_MAX]
+    name_width = max((len(preview.space) for preview in shown_previews), default=0) if out.terminal else 0
+    for preview in shown_previews:
+        out.say(f"{preview.space.ljust(name_width)}   {_preview_text(preview)}")
     if len(previews) > ITEMS_SHOWN_MAX:
         out.say(f"… ({ITEMS_SHOWN_MAX} of {report.changed:,}; --json has all)")
 
@@ -554,15 +556,15 @@ def _print_skipped_matches(out: Output, entries: list[str]) -> None:
         out.say(f"… ({ITEMS_SHOWN_MAX} of {len(entries):,}; --json has all)")
 
 
-def _preview_line(preview: SpaceMended) -> str:
+def _preview_text(preview: SpaceMended) -> str:
     """Describes what a selective rollback would change in one space, and where the restored values come from."""
     changes = ", ".join(map(change_text, preview.changes)) + (" …" if preview.more else "")
     time = f", as of {format_moment(preview.at)}" if preview.at else ""
     if preview.versions:  # No single moment has all these values.
-        return f"{preview.space}   {changes}, from {preview.versions} versions"
+        return f"{changes}, from {preview.versions} versions"
     if not changes:
-        return f"{preview.space}   lvc:{preview.lvc}{time}"
-    return f"{preview.space}   {changes}{time} (lvc:{preview.lvc})"
+        return f"lvc:{preview.lvc}{time}"
+    return f"{changes}{time} (lvc:{preview.lvc})"
 
 
 def _print_undone_count(out: Output, label: str, report: lastgood.RolledBack | lastgood.DryRun) -> None:
