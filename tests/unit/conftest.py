@@ -8,8 +8,6 @@ from typing import Any, Final
 
 import pytest
 
-from lastgood_server.node.log.levels import LEVEL
-
 TURN_S_MAX: Final = 0.0005
 
 
@@ -46,6 +44,8 @@ def refusing_port() -> Iterator[int]:
 @pytest.fixture
 def level() -> int:
     """The feature level at which a `rig` fixture starts. A test of old behaviour parametrizes it."""
+    from lastgood_server.node.log.levels import LEVEL  # The SDK's tests also run without the server package.
+
     return LEVEL
 
 

@@ -71,3 +71,8 @@ def url(cluster: FakeCluster) -> Iterator[str]:
     loop.call_soon_threadsafe(loop.stop)
     thread.join()
     loop.close()
+
+
+@pytest.fixture
+def reports_have_no_deadline():
+    """Disables the parent directory's fixture, because these tests also run without the server package."""
