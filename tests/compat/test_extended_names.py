@@ -8,7 +8,7 @@ import pytest
 
 import lastgood
 from lastgood_server.tools.local import LocalCluster
-from tests.compat.releases import LAST, VERSIONS, environ_of
+from tests.compat.releases import VERSIONS, environ_of, releases_since
 from tests.system.contract_client import get
 from tests.system.users import COMMAND
 
@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 NAMES = ["plain", "user:42", "~40ann"]
 PROGRAM = """
 import sys, lastgood.sync
-assert not hasattr(lastgood, "space_name")
+assert ".whl" in lastgood.__file__
 with lastgood.sync.connect(sys.argv[1]) as store:
     store.space("plain").write(0, b"x")
     store.snapshot_many(prefix="user")
@@ -39,8 +39,9 @@ def test_released_sdk_works_alongside_extended_names(url, release):
     assert subprocess.check_output(command, env=os.environ | environ_of(release), text=True).split() == NAMES
 
 
-def test_released_command_backs_up_all_spaces(url, tmp_path):
-    environ = os.environ | environ_of(LAST) | {"LASTGOOD_ENDPOINTS": url}
+@pytest.mark.parametrize("release", releases_since("0.7.0"))
+def test_released_command_backs_up_all_spaces(url, release, tmp_path):
+    environ = os.environ | environ_of(release) | {"LASTGOOD_ENDPOINTS": url}
     subprocess.run([*COMMAND, "backup", "run", tmp_path, "--prefix", ""], env=environ, check=True)
     subprocess.run([*COMMAND, "backup", "verify", tmp_path], env=environ, check=True)
     listed = subprocess.check_output([*COMMAND, "backup", "list", tmp_path, "user:42"], text=True)

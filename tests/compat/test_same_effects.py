@@ -16,12 +16,11 @@ import msgspec
 import pytest
 
 from lastgood_server.node.log import commands as ops
-from lastgood_server.node.log.levels import LEVEL, Build
+from lastgood_server.node.log.levels import Build
 from tests.compat.random_log import RandomLog
-from tests.compat.releases import environ_of
+from tests.compat.releases import LEVELS, environ_of, releases_since
 from tests.compat.replay import Replay
 
-RELEASES: Final = {3: "0.3.0", 4: "0.4.0", 5: "0.5.0", 6: "0.6.0", 7: "0.7.0"}  # by feature level
 LOGS: Final = int(os.environ.get("LOGS", "6"))
 
 
@@ -38,8 +37,9 @@ def recall_that_drops_a_snapshot() -> Replay:
 
 
 @pytest.mark.timeout(480 + 3 * LOGS)
-@pytest.mark.parametrize("level", range(3, LEVEL))
-def test_entries_have_the_same_effects_as_with_the_release(level: int) -> None:
+@pytest.mark.parametrize("release", releases_since("0.3.0"))
+def test_entries_have_the_same_effects_as_with_the_release(release: str) -> None:
+    level = LEVELS[release]
     today = {seed: RandomLog(seed, level).fill(200) for seed in range(LOGS)} | {
         "recall": recall_that_drops_a_snapshot()
     }
@@ -48,7 +48,7 @@ def test_entries_have_the_same_effects_as_with_the_release(level: int) -> None:
         input=msgspec.msgpack.encode([replay.raws for replay in today.values()]),
         stdout=subprocess.PIPE,
         cwd=Path(__file__).parents[2],
-        env=os.environ | environ_of(RELEASES[level]),
+        env=os.environ | environ_of(release),
         check=True,
     )
     its_level, released = msgspec.msgpack.decode(done.stdout)

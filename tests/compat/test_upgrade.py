@@ -20,7 +20,7 @@ from lastgood_server.chaos.game_day.game import Game
 from lastgood_server.cluster.config import NodeConfig
 from lastgood_server.node.log.levels import LEVEL, RELEASE
 from lastgood_server.tools.local import LocalCluster
-from tests.compat.releases import LAST, MANUAL, WHEELS, change, downgrades, environ_of, lead, releases_since, today
+from tests.compat.releases import LAST, LEVELS, MANUAL, WHEELS, change, downgrades, environ_of, lead, releases_since, today
 from tests.compat.stored import compare, opened
 from tests.system.contract_client import Client
 from tests.tiers import slow_except
@@ -59,7 +59,7 @@ def test_rolling_upgrade_preserves_data_and_concurrent_writes(release: str, tmp_
 
         until(lambda: cluster()[1] == {release}, "not all nodes have told their release")
         level = cluster()[0]
-        assert level < LEVEL
+        assert level == LEVELS[release]
         command("snapshot", "create", "--prefix", "room-", "--label", "before", env=released)
         command("write", "room-1", "--offset", "0", "-", input="a bad change", env=released)
         program = [sys.executable, "-c", WRITER, endpoints]
@@ -116,8 +116,13 @@ def test_snapshot_transfer_works_between_released_and_current_nodes(release: str
                 assert api.good("GET", f"/v1/spaces/{name}/state?at=lvc:{lvc}") == state
 
 
+def test_every_earlier_feature_level_has_a_recorded_release() -> None:
+    assert set(range(2, LEVEL)) <= {LEVELS[release] for release in releases_since("0.2.0")}
+
+
 def test_manual_names_the_settings_that_a_downgrade_must_remove() -> None:
-    assert downgrades()[LAST][0] == LEVEL - 1
+    documented_levels = {release: level for release, (level, _) in downgrades().items()}
+    assert documented_levels == {release: LEVELS[release] for release in releases_since("0.3.0")}
     for release, (_, named) in downgrades().items():
         known = json.loads((WHEELS[release].parent / "settings.json").read_text())
         assert named == {field.name for field in fields(NodeConfig)} - set(known), f"see Downgrade in {MANUAL}"
@@ -165,7 +170,7 @@ def test_documented_upgrade_downgrade_and_recovery_preserve_data(release: str, t
         old.stop()
         words = [*COMMAND, "recover", old.node("n1").data, "--as", "second", "--yes"]
         said = subprocess.run(words, capture_output=True, text=True, check=True).stderr
-        assert f"level_max = {level}" in said
+        assert (f"level_max = {level}" in said) == (level < LEVEL), said
         edit("n1", add='cluster_id = "second"\n', remove={"cluster_id"})
         for cluster, version in ((new, RELEASE), (old, release)):
             change(cluster, "n1")
