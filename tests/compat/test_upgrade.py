@@ -20,7 +20,18 @@ from lastgood_server.chaos.game_day.game import Game
 from lastgood_server.cluster.config import NodeConfig
 from lastgood_server.node.log.levels import LEVEL, RELEASE
 from lastgood_server.tools.local import LocalCluster
-from tests.compat.releases import LAST, LEVELS, MANUAL, WHEELS, change, downgrades, environ_of, lead, releases_since, today
+from tests.compat.releases import (
+    LAST,
+    LEVELS,
+    MANUAL,
+    WHEELS,
+    change,
+    downgrades,
+    environ_of,
+    lead,
+    releases_since,
+    today,
+)
 from tests.compat.stored import compare, opened
 from tests.system.contract_client import Client
 from tests.tiers import slow_except
