@@ -62,10 +62,10 @@ def slots_needed(registry: Registry, operations: list[LogOperation]) -> dict[int
     slots_by_size: dict[int, int] = {}
     new_space_page_sizes: dict[str, int] = {}
     for operation in operations:
-        if type(operation) is CreateSpaceOp:
+        if isinstance(operation, CreateSpaceOp):
             new_space_page_sizes[operation.space] = operation.page_size or PAGE_SIZE_DEFAULT
             slots_by_size.setdefault(new_space_page_sizes[operation.space], 1)
-        if type(operation) is RecallSpacesOp:  # It writes older states for a rollback.
+        if isinstance(operation, RecallSpacesOp):  # It writes older states for a rollback.
             for older_state in operation.spaces:
                 page_size = registry.spaces.page_size(older_state.uid) or PAGE_SIZE_DEFAULT
                 slots_by_size[page_size] = (
@@ -103,8 +103,8 @@ def slots_for_rollbacks(registry: Registry, operations: list[LogOperation]) -> d
     """
     slots_by_size: dict[int, int] = {}
     for operation in operations:
-        space = registry.by_name.get(operation.space) if type(operation) is RollbackOp else None
-        if space is not None and type(operation) is RollbackOp and operation.to_lvc is not None:
+        space = registry.by_name.get(operation.space) if isinstance(operation, RollbackOp) else None
+        if space is not None and isinstance(operation, RollbackOp) and operation.to_lvc is not None:
             slot_count = slots_to_undo(space, operation.to_lvc)
             slots_by_size[space.page_size] = slots_by_size.get(space.page_size, 0) + slot_count
     return slots_by_size

@@ -24,7 +24,6 @@ from functools import partial
 from typing import Any, Final
 
 from lastgood_server.node.log.commands import (
-    NAME_HASH_LIMIT,
     UNDO_LABEL_PREFIX,
     BulkSnapshotOp,
     PrepareSpacesOp,
@@ -42,6 +41,7 @@ from lastgood_server.node.log.levels import (
     SELECTIVE_ROLLBACK,
 )
 from lastgood_server.node.log.results import (
+    NAME_HASH_LIMIT,
     NoResult,
     Refusal,
     Result,

@@ -19,11 +19,9 @@ from typing import Any, Final
 
 from lastgood_server.node.log.commands import (
     BACKUP_LABEL,
-    Audit,
-    BulkSnapshotOp,
     LogOperation,
-    StagePart,
     TakeSnapshotsOp,
+    declaration_of,
     needs_disk_space,
 )
 
@@ -31,10 +29,6 @@ Reply = Callable[[Any], None]
 BUSY_BATCH_OPERATIONS_MIN: Final = 8  # with smaller batches, latency matters more than the cost of an entry
 NEWEST_BATCH_WEIGHT: Final = 0.25  # in the moving average of the duration of a batch
 OPERATION_BYTES: Final = 160  # an upper estimate of the bytes that msgpack and names add to the data of one operation
-# A staged part ends its batch to keep the entry small, because each node copies an entry several times without
-# yielding. An audit ends its batch because it would not see later operations, although its whole entry counts as
-# audited.
-BATCH_ENDING_OPERATIONS: Final = (StagePart, Audit)
 
 
 class Overloaded(Exception):
@@ -190,15 +184,15 @@ class Batcher:
             # The first operation is always taken, so one with `batch_bytes_max` of data fits despite its headers.
             if operations and batch_bytes + size_bytes > limits.batch_bytes_max:
                 break
-            needs_own_entry = type(operation) is BulkSnapshotOp  # later operations identify it by its log index
-            if needs_own_entry and operations:
+            declaration = declaration_of(operation)
+            if declaration.begins_batch and operations:
                 break
             queue.popleft()
             operations.append(operation)
             replies.append(reply)
             batch_bytes += size_bytes
-            is_backup_snapshot = type(operation) is TakeSnapshotsOp and operation.label == BACKUP_LABEL
-            if needs_own_entry or is_backup_snapshot or type(operation) in BATCH_ENDING_OPERATIONS:
+            is_backup_snapshot = isinstance(operation, TakeSnapshotsOp) and operation.label == BACKUP_LABEL
+            if declaration.ends_batch or is_backup_snapshot:
                 break
         self.queued_bytes -= batch_bytes
         self._last_batch_operations = len(operations)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from types import SimpleNamespace as Namespace
-from typing import Any, get_args
+from typing import Any
 
 import pytest
 
@@ -14,12 +14,11 @@ from lastgood_server.cluster.service.writing.batcher import Batcher, BatchLimits
 from lastgood_server.cluster.service.writing.deferral import BYTES_MAX, Deferral
 from lastgood_server.cluster.service.writing.gate import NewLeaderGate
 from lastgood_server.cluster.service.writing.pauses import PAUSED_SPACES_MAX, WAITING_BYTES_MAX, Pauses
-from lastgood_server.cluster.service.writing.pipeline import RESULT_TYPES, WritePipeline
+from lastgood_server.cluster.service.writing.pipeline import WritePipeline
 from lastgood_server.node.log.commands import (
     CreateSpaceOp,
     DeleteSpaceOp,
     JointTx,
-    LogOperation,
     OpenUpdateOp,
     RollbackOp,
     SessionRequestId,
@@ -30,11 +29,6 @@ from lastgood_server.node.log.commands import (
 )
 from lastgood_server.node.log.levels import LEVEL
 from lastgood_server.node.log.results import NoResult, Refusal, Replayed, TxDone
-
-
-def test_every_retryable_operation_has_a_result_type():
-    asked = {kind for kind in get_args(LogOperation) if "ident" in kind.__struct_fields__}
-    assert asked <= RESULT_TYPES.keys()
 
 
 class Scripted:

@@ -33,7 +33,6 @@ from lastgood_server.node.log.commands import (
     DeleteUnchangedOp,
     ExtendUpdateOp,
     GrowUpdateOp,
-    HolderRecord,
     InitCluster,
     JointTx,
     Key,
@@ -52,6 +51,7 @@ from lastgood_server.node.log.commands import (
     RaiseLevel,
     RecallOp,
     RecallSpacesOp,
+    RefoundOp,
     Replacement,
     ReplacePartsOp,
     ReplaceSpacesOp,
@@ -77,7 +77,7 @@ from lastgood_server.node.log.commands import (
 )
 from lastgood_server.node.log.levels import TAIL_UNDO_RECORDS, Build
 from lastgood_server.node.log.members import Configuration, MemberRecord
-from lastgood_server.node.log.results import EventRecord
+from lastgood_server.node.log.results import EventRecord, HolderRecord
 from lastgood_server.node.pages.damage import LocalCorruption
 from lastgood_server.node.pages.digest import leaf_digest, page_digest, root_digest, zero_leaf_digest
 from lastgood_server.node.undo.record import HAS_TRUNCATED_TAIL, ROLLBACK, SETS_SIZE, TX, decode_record
@@ -154,6 +154,13 @@ def test_recall_encoding_is_stable():
     raw = encode_command([recall], stamp_ms=1, wall_ms=2)
     golden("command-recall.bin", raw)
     assert decode_command(raw).operations == [recall]
+
+
+def test_recovery_encoding_is_stable():
+    recovery = RefoundOp("games-2", "0123456789abcdef")
+    raw = encode_command([recovery], stamp_ms=1, wall_ms=2)
+    golden("command-recovery.bin", raw)
+    assert decode_command(raw).operations == [recovery]
 
 
 def update_operations() -> bytes:
