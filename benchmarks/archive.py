@@ -23,7 +23,7 @@ from lastgood.api.operation import Author
 from lastgood.memento import small as small_state
 from lastgood.memento.anything import pack_anything
 from lastgood.memento.placing import lay_out_state
-from lastgood_server.cluster.storage.archivist import PERIOD_END_OFFSET_MS, Archivist
+from lastgood_server.cluster.archive.archivist import PERIOD_END_OFFSET_MS, Archivist
 from lastgood_server.node.archive.database import Database
 from lastgood_server.node.archive.retention_tiers import DAY_MS, MINUTE_MS
 from lastgood_server.node.archive.worker import Archive

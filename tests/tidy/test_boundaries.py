@@ -75,7 +75,13 @@ def test_no_handler_receives_all_node_components():
 
 def test_readers_and_writers_do_not_know_which_spaces_are_packed():
     readers = inside(
-        "node.reads", "node.rollback", "cluster.storage", "cluster.integrity", "cluster.runtime", "cluster.gauges"
+        "node.reads",
+        "node.rollback",
+        "cluster.storage",
+        "cluster.archive",
+        "cluster.integrity",
+        "cluster.runtime",
+        "cluster.gauges",
     )
     assert (
         using(

@@ -21,9 +21,8 @@ from lastgood_server.chaos.sim.cluster.trades import TradesWorkload, decode_in_p
 from lastgood_server.chaos.sim.cluster.trials import Trials
 from lastgood_server.chaos.sim.cluster.workload import Workload
 from lastgood_server.chaos.sim.cluster.world import World
+from lastgood_server.cluster.archive import archivist, complete, recorder, sampler
 from lastgood_server.cluster.consensus.replica import ReplicaConfig
-from lastgood_server.cluster.history import complete
-from lastgood_server.cluster.storage import archivist, recorder, sampler
 from lastgood_server.node.archive import drafts, records, run_copy, run_lookup, runs, store, worker
 from lastgood_server.node.state import freeze_ahead as preparing
 from lastgood_server.node.state import space_cache as spaces

@@ -14,8 +14,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final, NamedTuple, TypeVar
 
-from lastgood_server.cluster.history import messages
-from lastgood_server.cluster.history.sweep import THROTTLE_RATIO, Sweep, SweepInterrupted
+from lastgood_server.cluster.archive import messages
+from lastgood_server.cluster.archive.sweep import THROTTLE_RATIO, Sweep, SweepInterrupted
 from lastgood_server.node.archive import sample_copy
 from lastgood_server.node.archive.deltas import StateRef
 from lastgood_server.node.archive.gaps import Gap, GapKind

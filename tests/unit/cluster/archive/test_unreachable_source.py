@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.unit.cluster.history.members import COMPLETE, assert_has_everything
+from tests.unit.cluster.archive.members import COMPLETE, assert_has_everything
 
 pytestmark = pytest.mark.promise(of="history")
 

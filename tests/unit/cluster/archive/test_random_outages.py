@@ -17,8 +17,8 @@ from lastgood_server.node.archive import run_copy, sample_copy
 from lastgood_server.node.log.commands import Tx
 from lastgood_server.node.undo.record import MEDIUM_BYTES
 from tests.tiers import slow_after
-from tests.unit.cluster.history.members import Member
-from tests.unit.cluster.history.readers import changed_by, list_versions, search
+from tests.unit.cluster.archive.members import Member
+from tests.unit.cluster.archive.readers import changed_by, list_versions, search
 
 SEEDS = range(*map(int, os.environ.get("HISTORY_SEEDS", "0:20").split(":")))
 PHASES = 6

@@ -7,7 +7,7 @@ import random
 
 import pytest
 
-from lastgood_server.cluster.storage import archivist, sampler
+from lastgood_server.cluster.archive import archivist, sampler
 from lastgood_server.node.archive import deltas, sampling
 from lastgood_server.node.archive import worker as archives
 from lastgood_server.node.archive.store import VersionInterval
@@ -24,7 +24,7 @@ from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.log.results import Refusal
 from lastgood_server.node.reads.at_time import refuse_unretained_time
 from tests.tiers import slow_after
-from tests.unit.cluster.storage.archiving import HOUR_MS, World, digest
+from tests.unit.cluster.archive.archiving import HOUR_MS, World, digest
 from tests.unit.node.undo.trails import followed
 
 pytestmark = pytest.mark.usefixtures("small_samples")

@@ -8,9 +8,9 @@ from hashlib import blake2b
 from pathlib import Path
 from types import SimpleNamespace
 
-from lastgood_server.cluster.history.sample_sweep import SampleSweep
-from lastgood_server.cluster.history.sweep import Sweep
-from lastgood_server.cluster.storage.archivist import Archivist
+from lastgood_server.cluster.archive.archivist import Archivist
+from lastgood_server.cluster.archive.sample_sweep import SampleSweep
+from lastgood_server.cluster.archive.sweep import Sweep
 from lastgood_server.node.archive.gaps import GapKind
 from lastgood_server.node.archive.runs import ChangesDatabase
 from lastgood_server.node.archive.worker import Archive

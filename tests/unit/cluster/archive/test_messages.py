@@ -5,7 +5,7 @@ from pathlib import Path
 import msgspec
 import zstandard
 
-from lastgood_server.cluster.history import messages
+from lastgood_server.cluster.archive import messages
 from lastgood_server.node.archive.blocks import EncodedBlock
 from lastgood_server.node.archive.gaps import Gap
 from lastgood_server.node.archive.run_copy import RunBatch

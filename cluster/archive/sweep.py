@@ -18,9 +18,9 @@ from functools import partial
 from itertools import product
 from typing import Any, Final, TypeVar
 
-from lastgood_server.cluster.history import messages
-from lastgood_server.cluster.history.peers import PeerHistory
-from lastgood_server.cluster.storage.archivist import Archivist
+from lastgood_server.cluster.archive import messages
+from lastgood_server.cluster.archive.archivist import Archivist
+from lastgood_server.cluster.archive.peers import PeerHistory
 from lastgood_server.cluster.telemetry.logs import get_log
 from lastgood_server.cluster.transfer.rate_limit import TokenBucket
 from lastgood_server.node.archive import run_copy

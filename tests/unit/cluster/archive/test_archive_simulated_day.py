@@ -22,18 +22,18 @@ import numpy as np
 import pytest
 
 from lastgood_server.cluster.answer import Answer, ProblemError, rfc3339
-from lastgood_server.cluster.history.peers import PeerHistory
+from lastgood_server.cluster.archive.archivist import Archivist
+from lastgood_server.cluster.archive.peers import PeerHistory
 from lastgood_server.cluster.service.reading.barrier import Barrier
 from lastgood_server.cluster.service.reading.data import DataReads
 from lastgood_server.cluster.service.reading.metadata import MetadataReads
 from lastgood_server.cluster.service.reading.reads import Reads
-from lastgood_server.cluster.storage.archivist import Archivist
 from lastgood_server.node.archive.sampling import SAMPLE_INTERVAL_MS_MAX
 from lastgood_server.node.archive.worker import Archive
 from lastgood_server.node.log.commands import CreateSpaceOp, DeleteSpaceOp, Tx
 from lastgood_server.wal.disk import RealDisk
+from tests.unit.cluster.archive.archiving import HOUR_MS, Inline, digest, give_up_gaps
 from tests.unit.cluster.service.parts import built
-from tests.unit.cluster.storage.archiving import HOUR_MS, Inline, digest, give_up_gaps
 from tests.unit.node.rig import Rig
 
 PAGE = 4096

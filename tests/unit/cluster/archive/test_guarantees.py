@@ -5,7 +5,7 @@ import pytest
 from lastgood_server.node.archive import run_copy
 from lastgood_server.node.archive.blocks import EncodedBlock
 from lastgood_server.node.log.commands import Tx
-from tests.unit.cluster.history.members import DAY_S, ROOMS, WORLD, assert_has_everything
+from tests.unit.cluster.archive.members import DAY_S, ROOMS, WORLD, assert_has_everything
 
 pytestmark = pytest.mark.promise(of="history")
 

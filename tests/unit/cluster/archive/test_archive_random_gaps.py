@@ -15,7 +15,7 @@ from lastgood_server.node.archive.retention_tiers import MINUTE_MS, TIER_INTERVA
 from lastgood_server.node.log.commands import RollbackOp, TakeSnapshotsOp, Tx
 from lastgood_server.node.undo import record
 from tests.tiers import slow_after
-from tests.unit.cluster.storage.archiving import HOUR_MS, World, digest
+from tests.unit.cluster.archive.archiving import HOUR_MS, World, digest
 
 DAY_MS = 24 * HOUR_MS
 SIZES = {"small": 900, "medium": 16_384, "large": 60_000}  # the large one has more pages than one delta may have

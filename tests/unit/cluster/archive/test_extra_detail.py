@@ -7,7 +7,7 @@ import pytest
 from lastgood_server.node.archive.retention_tiers import DAY_MS, DEFAULT_DETAIL_RETENTION_MS
 from lastgood_server.node.log.commands import CreateSpaceOp, Tx
 from tests.tiers import slow_after
-from tests.unit.cluster.history.members import (
+from tests.unit.cluster.archive.members import (
     COMPLETE,
     DAY_S,
     ROOMS,

@@ -5,12 +5,12 @@ from contextlib import closing
 
 import pytest
 
-from lastgood_server.cluster.history.complete import MissingHistory
-from lastgood_server.cluster.storage import recorder
+from lastgood_server.cluster.archive import recorder
+from lastgood_server.cluster.archive.complete import MissingHistory
 from lastgood_server.node.archive.file import CORRUPT_COPIES_MAX, DAMAGED_DIRECTORY
 from lastgood_server.node.archive.runs import ChangesDatabase
 from lastgood_server.node.log.commands import Tx
-from tests.unit.cluster.history.members import (
+from tests.unit.cluster.archive.members import (
     DAY_S,
     ROOMS,
     WORLD,

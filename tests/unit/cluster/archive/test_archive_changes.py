@@ -15,7 +15,7 @@ import pytest
 from msgspec.structs import astuple
 
 from lastgood.api.operation import Author
-from lastgood_server.cluster.storage import recorder
+from lastgood_server.cluster.archive import recorder
 from lastgood_server.node.archive import records, runs, worker
 from lastgood_server.node.archive.retention_tiers import DAY_MS, MINUTE_MS
 from lastgood_server.node.log.commands import (
@@ -31,7 +31,7 @@ from lastgood_server.node.log.results import Refusal
 from lastgood_server.node.undo import window
 from lastgood_server.wal.checks import FailStop
 from tests.tiers import slow_after
-from tests.unit.cluster.storage.archiving import HOUR_MS, World
+from tests.unit.cluster.archive.archiving import HOUR_MS, World
 from tests.unit.node.undo.trails import followed
 
 pytestmark = pytest.mark.promise(of="history")

@@ -7,7 +7,8 @@ from lastgood_server.node.archive.file import DAMAGED_DIRECTORY
 from lastgood_server.node.log.commands import RaiseLevel, RollbackOp, TakeSnapshotsOp, Tx
 from lastgood_server.node.log.levels import LEVEL, Build
 from tests.tiers import slow_after
-from tests.unit.cluster.history.members import (
+from tests.unit.cluster.archive.archiving import digest
+from tests.unit.cluster.archive.members import (
     DAY_S,
     ROOMS,
     WORLD,
@@ -15,7 +16,6 @@ from tests.unit.cluster.history.members import (
     assert_has_everything,
     with_gap,
 )
-from tests.unit.cluster.storage.archiving import digest
 
 
 @pytest.mark.promise(of="history")

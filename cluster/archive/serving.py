@@ -10,10 +10,10 @@ from functools import partial
 from typing import Protocol
 
 from lastgood_server.cluster.answer import Answer, ProblemError, Reply
+from lastgood_server.cluster.archive import messages
+from lastgood_server.cluster.archive.archivist import Archivist
+from lastgood_server.cluster.archive.complete import ClusterHistory
 from lastgood_server.cluster.consensus.replica import Replica
-from lastgood_server.cluster.history import messages
-from lastgood_server.cluster.history.complete import ClusterHistory
-from lastgood_server.cluster.storage.archivist import Archivist
 from lastgood_server.cluster.telemetry.metrics import Metrics
 from lastgood_server.node.archive import run_copy, sample_copy
 from lastgood_server.node.archive.deltas import StateRef

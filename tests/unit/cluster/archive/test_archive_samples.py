@@ -16,7 +16,7 @@ from lastgood_server.node.archive.deltas import NO_DIFFERENCES, Delta
 from lastgood_server.node.archive.store import SampleStore
 from lastgood_server.node.log.commands import Tx
 from lastgood_server.node.tables.log_clock import format_wall_time
-from tests.unit.cluster.storage.archiving import HOUR_MS, World
+from tests.unit.cluster.archive.archiving import HOUR_MS, World
 
 pytestmark = pytest.mark.usefixtures("small_samples")
 

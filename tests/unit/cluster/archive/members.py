@@ -12,9 +12,9 @@ import msgspec
 
 from lastgood.api.operation import Author
 from lastgood_server.cluster.answer import Answer, ProblemError
-from lastgood_server.cluster.history.filling import GapFiller
-from lastgood_server.cluster.history.peers import PeerHistory
-from lastgood_server.cluster.history.serving import HistoryServer
+from lastgood_server.cluster.archive.filling import GapFiller
+from lastgood_server.cluster.archive.peers import PeerHistory
+from lastgood_server.cluster.archive.serving import HistoryServer
 from lastgood_server.cluster.service.reading.barrier import Barrier
 from lastgood_server.cluster.service.reading.data import DataReads
 from lastgood_server.cluster.service.reading.metadata import MetadataReads
@@ -26,8 +26,8 @@ from lastgood_server.node.archive.retention_tiers import MINUTE_MS
 from lastgood_server.node.log.commands import Authored, CreateSpaceOp, Tx
 from lastgood_server.node.log.levels import LEVEL
 from lastgood_server.node.log.results import Refusal
+from tests.unit.cluster.archive.archiving import World, digest
 from tests.unit.cluster.service.parts import built
-from tests.unit.cluster.storage.archiving import World, digest
 
 ROOMS = {"small": 900, "room": 20_000}
 WORLD = {"world": 400_000}

@@ -27,7 +27,7 @@ from typing import Any, Final, TypeVar
 
 from msgspec import UNSET
 
-from lastgood_server.cluster.storage.archive_thread import (
+from lastgood_server.cluster.archive.archive_thread import (
     BACKGROUND_PAUSE_FACTOR,
     SHORT_PAUSE_FACTOR,
     ArchiveThread,

@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final
 
-from lastgood_server.cluster.storage.archive_thread import BACKGROUND_PAUSE_FACTOR, ArchiveThread
+from lastgood_server.cluster.archive.archive_thread import BACKGROUND_PAUSE_FACTOR, ArchiveThread
 from lastgood_server.cluster.telemetry.logs import get_log
 from lastgood_server.node.archive import erasure, inspection
 from lastgood_server.node.archive.deltas import StateRef

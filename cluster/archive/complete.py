@@ -15,9 +15,9 @@ from itertools import pairwise, takewhile
 from typing import NamedTuple
 
 from lastgood_server.cluster.answer import ProblemError
-from lastgood_server.cluster.history.messages import GetAuthors, GetCoverage, GetSteps, GetVersions
-from lastgood_server.cluster.history.peers import PeerHistory
-from lastgood_server.cluster.storage.archivist import Archivist
+from lastgood_server.cluster.archive.archivist import Archivist
+from lastgood_server.cluster.archive.messages import GetAuthors, GetCoverage, GetSteps, GetVersions
+from lastgood_server.cluster.archive.peers import PeerHistory
 from lastgood_server.node.archive.run import is_same_state
 from lastgood_server.node.archive.step import AuthorSummary, ReverseDelta, add_authors
 from lastgood_server.node.archive.worker import Coverage
