@@ -17,7 +17,7 @@ import lastgood
 from benchmarks.harness import PAGE, VALUE_BYTES, Report, local_cluster, processor_s, timed
 from lastgood.fleet import new_map
 from lastgood_server.tools.cli.client import make_client
-from lastgood_server.tools.cli.fleet import make_fleet
+from lastgood_server.tools.cli.extensions.fleets.fleet import make_fleet
 from lastgood_server.tools.local import LocalCluster
 
 SLOTS = 1024

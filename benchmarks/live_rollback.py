@@ -26,7 +26,7 @@ import lastgood
 from benchmarks.harness import Report, local_cluster, machine, options
 from lastgood.files import in_parallel
 from lastgood_server.chaos.game_day.game import Game
-from lastgood_server.tools.cli.rollback_progress import ProgressLines
+from lastgood_server.tools.cli.rollbacks.rollback_progress import ProgressLines
 
 SELECTION = {"where": "players/*/gold < 0", "only": "players/*/gold"}
 LOSS = 1_000_000

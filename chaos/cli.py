@@ -18,8 +18,8 @@ from lastgood_server.chaos.signals import exit_on_sigterm
 from lastgood_server.chaos.verdict.titles import title_of
 from lastgood_server.tools.cli.argument_types import Integer
 from lastgood_server.tools.cli.client import json_option
+from lastgood_server.tools.cli.cluster.partition import heal, partition
 from lastgood_server.tools.cli.output import status_printer, wrap_to_terminal
-from lastgood_server.tools.cli.partition import heal, partition
 
 CHAOS_EXAMPLE = "\b\nExample:\n  lastgood chaos run partition-leader --seconds 20 --seed 7"
 REPORT_EXAMPLE = "\b\nExample:\n  lastgood chaos run nemesis --result results/a && lastgood chaos report results/a"

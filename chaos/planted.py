@@ -24,7 +24,7 @@ from lastgood_server.node.log.results import Refusal
 from lastgood_server.node.machine import StateMachine
 from lastgood_server.node.pages.digest import page_digest
 from lastgood_server.node.pages.page_table import slot_of
-from lastgood_server.tools.cli import backup_run
+from lastgood_server.tools.cli.backups import backup_run
 
 DIVERGING_TX_PREFIX: Final = "differs-"
 

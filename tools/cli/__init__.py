@@ -1,1 +1,1 @@
-"""The `lastgood` command line. Each group of commands has its own module."""
+"""The `lastgood` command line. The subpackages contain the commands, and the modules here are shared by them."""

@@ -425,7 +425,7 @@ def test_spaces_are_backed_up_at_one_consistent_moment(
         user.run("backup", "run", place, "m1", "m2")
         user.run("backup", "run", place, "m1", "m2")
         # The next one dies when one of them is ready: what was begun with it is gone on with.
-        monkeypatch.setattr("lastgood_server.tools.cli.backup_run.PARALLEL_SPACES", 1)
+        monkeypatch.setattr("lastgood_server.tools.cli.backups.backup_run.PARALLEL_SPACES", 1)
         bucket.dies_after_puts = len(bucket.puts) + 6  # two intents, four of the first backup's and the second one's
         user.run("backup", "run", place, "m1", "m2", "--retry-s", "0.2", code=1)
         bucket.dies_after_puts = None
@@ -529,7 +529,9 @@ def test_space_whose_deletion_was_undone_keeps_its_backups(user: User, monkeypat
     user.run("space", "delete", "undone-1")
     user.run(*run)
     user.run("space", "restore", "undone-1")
-    monkeypatch.setattr("lastgood_server.tools.cli.backup_run.now_utc", lambda: datetime.now(UTC) + timedelta(days=2))
+    monkeypatch.setattr(
+        "lastgood_server.tools.cli.backups.backup_run.now_utc", lambda: datetime.now(UTC) + timedelta(days=2)
+    )
     assert "no longer exists" not in user.run(*run)
     assert len(backups_of(user, "undone-1")) == 4
 

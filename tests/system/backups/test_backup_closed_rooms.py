@@ -13,7 +13,7 @@ import pytest
 
 import lastgood
 from lastgood_server.tools.backups import packing, pruning, repository
-from lastgood_server.tools.cli import backup_report, backup_run
+from lastgood_server.tools.cli.backups import backup_report, backup_run
 from tests.system.backed_up_game import Game
 from tests.system.users import User
 from tests.unit.tools.streams.memory_repository import Memory

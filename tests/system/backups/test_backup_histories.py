@@ -100,8 +100,8 @@ class History:
         self.now = datetime.now(UTC).replace(microsecond=0) - timedelta(hours=5)
         self.saved: dict[str, Saved] = {}  # by the name of the run's object
         self.is_damaged = False
-        monkeypatch.setattr("lastgood_server.tools.cli.backup_run.now_utc", lambda: self.now)
-        monkeypatch.setattr("lastgood_server.tools.cli.backup_report.open_objects", lambda *_: Busy(self))
+        monkeypatch.setattr("lastgood_server.tools.cli.backups.backup_run.now_utc", lambda: self.now)
+        monkeypatch.setattr("lastgood_server.tools.cli.backups.backup_report.open_objects", lambda *_: Busy(self))
         self.game: lastgood.sync.Store | None = None  # connected during a run
         self.site, self.moment = self.sites[0], self.sites[0].state()
         self.closed: set[str] = set()  # during the present run

@@ -15,7 +15,7 @@ import pytest
 from click.testing import CliRunner
 
 from lastgood_server.cluster.storage.directory_lock import lock_holder_pid
-from lastgood_server.tools.cli.local import _run_in_foreground
+from lastgood_server.tools.cli.cluster.local import _run_in_foreground
 from lastgood_server.tools.cli.main import cli
 from lastgood_server.tools.local import LocalCluster, NotReady, _is_free, free_ports
 from lastgood_server.tools.localfiles import ClusterFile, LocalNode, last_endpoints, record_last_cluster, write_cluster
@@ -27,7 +27,7 @@ pytestmark = pytest.mark.cluster
 
 
 def command(name, *arguments):
-    call = f"from lastgood_server.tools.cli.local import {name}; {name}()"
+    call = f"from lastgood_server.tools.cli.cluster.local import {name}; {name}()"
     return [sys.executable, "-c", call, *map(str, arguments)]
 
 

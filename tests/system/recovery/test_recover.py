@@ -21,7 +21,7 @@ from lastgood_server.cluster.system import real_system
 from lastgood_server.node.log.levels import LEVEL
 from lastgood_server.node.tables.lineage import RECOVERY_COUNTER_JUMP
 from lastgood_server.tools.cli.main import cli
-from lastgood_server.tools.cli.recover_storage import inspect_survivor
+from lastgood_server.tools.cli.nodes.recover_storage import inspect_survivor
 from lastgood_server.tools.local import LocalClusterError
 from tests import tars
 from tests.system.contract_client import get
@@ -36,7 +36,7 @@ KILLED = """
 import os, signal, sys
 from lastgood_server.cluster import identity
 from lastgood_server.cluster.system import real_system
-from lastgood_server.tools.cli.recover_storage import recover_as_new_cluster
+from lastgood_server.tools.cli.nodes.recover_storage import recover_as_new_cluster
 from lastgood_server.wal.journal import RaftJournal
 
 left = int(sys.argv[2])

@@ -143,7 +143,7 @@ def test_periodic_backup_keeps_running_while_credentials_are_missing(
             raise SystemExit(0)
         credentials.write_text("")
 
-    monkeypatch.setattr("lastgood_server.tools.cli.backup.time.sleep", pause)
+    monkeypatch.setattr("lastgood_server.tools.cli.backups.backup.time.sleep", pause)
     for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"):
         monkeypatch.delenv(name, raising=False)
     endpoint = f"http://127.0.0.1:{refusing_port}"

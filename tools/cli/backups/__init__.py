@@ -1,0 +1,1 @@
+"""Commands that back up and restore spaces, and that send and receive snapshots."""

@@ -1,0 +1,1 @@
+"""Commands of optional features: SQLite, keys, releases, fleets and declarative configuration."""

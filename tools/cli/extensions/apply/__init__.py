@@ -1,0 +1,1 @@
+"""`lastgood apply`, which sets up spaces, routes and backups from YAML files."""

@@ -1,0 +1,1 @@
+"""Commands that combine several clusters into a fleet."""

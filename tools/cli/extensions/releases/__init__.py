@@ -1,0 +1,1 @@
+"""Commands for routes and gradual releases."""

@@ -1,0 +1,1 @@
+"""`lastgood sql` and its interactive shell."""

@@ -1,0 +1,1 @@
+"""Commands that run, secure, check and recover nodes."""

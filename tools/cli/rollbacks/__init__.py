@@ -1,0 +1,1 @@
+"""Commands for snapshots, rollbacks, repairs and updates."""

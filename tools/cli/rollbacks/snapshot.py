@@ -1,0 +1,249 @@
+"""`lastgood snapshot …`: takes, lists, pins, compares and deletes snapshots."""
+
+from __future__ import annotations
+
+from typing import Any, get_args
+
+import click
+from msgspec import UNSET
+
+import lastgood
+from lastgood.requests import SnapshotKind
+from lastgood_server.tools.cli.argument_types import AGE, LABEL, SNAPSHOT, SPACE, SPACE_AT, Integer, compared_moments
+from lastgood_server.tools.cli.client import Client, client_options, limit_items
+from lastgood_server.tools.cli.output import Output, format_count, size_text, warn
+from lastgood_server.tools.cli.rollbacks.update import warn_of_open_updates
+
+
+@click.group(epilog="\b\nExample:\n  lastgood snapshot create room-17 --label v2.3.0")
+def snapshot() -> None:
+    """Create, list, show, compare, pin and delete snapshots."""
+
+
+@snapshot.command(
+    "create",
+    epilog="\b\nExample:\n  lastgood snapshot create room-17 --label v2.3.0\n  "
+    "lastgood snapshot create room-1 room-2 --label release",
+)
+@click.argument("spaces", type=SPACE, nargs=-1)
+@click.option("--prefix", default=None, help="Select all spaces with this prefix.")
+@click.option(
+    "--label",
+    type=LABEL,
+    default=None,
+    help="Label for the snapshot. @LABEL refers to the newest snapshot with that label.",
+)
+@click.option(
+    "--kind",
+    type=click.Choice(["auto", "incremental", "full"]),
+    default="auto",
+    show_default=True,
+    help="Kind of snapshot. With auto, the space's policy decides whether it becomes a new baseline.",
+)
+@click.option("--ttl-s", "--ttl", type=AGE, default=None, help="Delete the snapshot after this duration, such as 12h.")
+@click.option("--pin", is_flag=True, help="Keep the snapshot until it is unpinned.")
+@client_options
+def create(
+    client: Client, spaces: tuple[str, ...], prefix: str | None, label: str | None, kind: str, **options: Any
+) -> None:
+    """Take a snapshot of a space, or of several spaces at the same moment."""
+    if bool(spaces) == (prefix is not None):
+        raise click.UsageError("specify space names or --prefix")
+    is_bulk = prefix is not None or len(spaces) > 1
+    if is_bulk and kind != "auto":
+        raise click.UsageError("--kind applies only to a single space")
+
+    async def take_snapshots(store: lastgood.Store) -> lastgood.Snapshot | lastgood.Cut:
+        if label is not None:
+            await warn_of_open_updates(store, spaces, prefix)
+        if is_bulk:
+            names = None if prefix is not None else spaces
+            return await store.snapshot_many(names, prefix=prefix, label=label, **options)
+        handle = await store.space(spaces[0])
+        return await handle.snapshot(label, kind=kind, **options)
+
+    response = client.run(take_snapshots)
+
+    def print_text() -> None:
+        # A `Cut` describes the snapshots of several spaces at the same moment.
+        if isinstance(response, lastgood.Cut) and response.spaces is not UNSET:
+            client.out.say(f"took snapshots of {response.spaces} spaces")
+        elif client.out.terminal:
+            client.out.paragraph(_summary(response.snapshots if isinstance(response, lastgood.Cut) else [response]))
+        elif isinstance(response, lastgood.Cut):
+            _print_table(client.out, response.snapshots, with_space=True)
+        else:
+            _print_snapshot(client.out, response)
+
+    client.out.document(response, print_text)
+
+
+@snapshot.command(
+    "list",
+    epilog="\b\nExample:\n  lastgood snapshot list room-17\n  lastgood snapshot list --prefix room- --label good",
+)
+@click.argument("space", type=SPACE, required=False)
+@click.option("--prefix", default=None, help="List the snapshots of all spaces with this prefix, ordered by space.")
+@click.option("--label", default=None, help="List only snapshots with this label.")
+@click.option("--kind", type=click.Choice(get_args(SnapshotKind)), help="List only snapshots of this kind.")
+@click.option("--limit", type=Integer(1), default=None, help="Maximum number of entries to show.")
+@client_options
+def list_(
+    client: Client,
+    space: str | None,
+    prefix: str | None,
+    label: str | None,
+    kind: SnapshotKind | None,
+    limit: int | None,
+) -> None:
+    """List the snapshots of a space, or of several spaces, newest first.
+
+    Without SPACE or --prefix, --label and --kind search all spaces.
+    """
+    if space is not None and prefix is not None:
+        raise click.UsageError("specify either a space name or --prefix")
+    if space is None and prefix is None and not label and kind is None:
+        raise click.UsageError("specify a space name, --prefix, --label or --kind")
+    fetch_limit = None if limit is None else limit + 1  # an extra snapshot shows that the list is truncated
+    label = label and label.removeprefix("@")
+
+    async def list_for_prefix(store: lastgood.Store) -> list[lastgood.Snapshot]:
+        return [row async for row in limit_items(store.snapshots(prefix or "", label=label, kind=kind), fetch_limit)]
+
+    async def list_for_space(handle: lastgood.Space) -> list[lastgood.Snapshot]:
+        matches = (row async for row in handle.snapshots() if label in (None, row.label) and kind in (None, row.kind))
+        return [row async for row in limit_items(matches, fetch_limit)]
+
+    snapshots = client.run(list_for_prefix) if space is None else client.run_on_space(space, list_for_space)
+    shown_snapshots = snapshots[:limit]
+    client.out.document(shown_snapshots, lambda: _print_table(client.out, shown_snapshots, with_space=space is None))
+    if len(snapshots) > len(shown_snapshots):
+        warn(f"the list was truncated by --limit {limit}; there are more snapshots")
+
+
+@snapshot.command("show", epilog="\b\nExample:\n  lastgood snapshot show room-17 @v2.3.0")
+@click.argument("space_at", metavar="SPACE", type=SPACE_AT)
+@click.argument("ref", metavar="ID|@LABEL", type=SNAPSHOT, required=False)
+@client_options
+def show(client: Client, space_at: tuple[str, str | None], ref: str | None) -> None:
+    """Show one snapshot. `room-17@2` and `room-17 2` mean the same."""
+    space, ref = _select_snapshot(space_at, ref)
+    snapshot = client.run_on_space(space, lambda handle: handle.get_snapshot(ref))
+    client.out.document(snapshot, lambda: _print_snapshot(client.out, snapshot))
+
+
+@snapshot.command("diff", epilog="\b\nExample:\n  lastgood snapshot diff room-17 @v2.3.0 live")
+@click.argument("space_at", metavar="SPACE", type=SPACE_AT)
+@click.argument("from_ref", metavar="ID|@LABEL", required=False)
+@click.argument("to_ref", metavar="[ID|@LABEL|live]", required=False)
+@client_options
+def diff(client: Client, space_at: tuple[str, str | None], from_ref: str | None, to_ref: str | None) -> None:
+    """Show which pages differ between two snapshots, or between one and the live space."""
+    space, from_ref, to_ref = compared_moments(space_at, from_ref, to_ref)
+    base = str(SNAPSHOT.convert(from_ref, None, None))
+    target = None if to_ref == "live" else str(SNAPSHOT.convert(to_ref, None, None))
+    page_diff = client.run_on_space(space, lambda handle: handle.diff(base, target))
+
+    def print_text() -> None:
+        page_count = f"{page_diff.pages_changed} page{'' if page_diff.pages_changed == 1 else 's'}"
+        client.out.say(f"{page_count} changed ({size_text(page_diff.bytes_changed)})")
+        if page_diff.ranges:
+            client.out.table(["first page", "count"], page_diff.ranges)
+
+    client.out.document(page_diff, print_text)
+
+
+@snapshot.command("pin", epilog="\b\nExample:\n  lastgood snapshot pin room-17 @v2.3.0 --holder release-notes")
+@click.argument("space_at", metavar="SPACE", type=SPACE_AT)
+@click.argument("ref", metavar="ID|@LABEL", type=SNAPSHOT, required=False)
+@click.option("--holder", default="default", show_default=True, help="Name of the pin; each holder removes its own.")
+@client_options
+def pin(client: Client, space_at: tuple[str, str | None], ref: str | None, holder: str) -> None:
+    """Keep a snapshot until it is unpinned."""
+    space, ref = _select_snapshot(space_at, ref)
+    snapshot = client.run_on_space(space, lambda handle: handle.pin(ref, holder))
+    holders = ", ".join(snapshot.pins)
+    attribution = f"(holders: {holders})" if client.out.terminal else f"by {holders}"
+    client.out.line(snapshot, f"snapshot {snapshot.id} is pinned {attribution}")
+
+
+@snapshot.command("unpin", epilog="\b\nExample:\n  lastgood snapshot unpin room-17 @v2.3.0 --holder release-notes")
+@click.argument("space_at", metavar="SPACE", type=SPACE_AT)
+@click.argument("ref", metavar="ID|@LABEL", type=SNAPSHOT, required=False)
+@click.option("--holder", default="default", show_default=True, help="Name of the pin; each holder removes its own.")
+@client_options
+def unpin(client: Client, space_at: tuple[str, str | None], ref: str | None, holder: str) -> None:
+    """Remove a pin."""
+    space, ref = _select_snapshot(space_at, ref)
+
+    async def remove_pin(handle: lastgood.Space) -> tuple[bool, lastgood.Snapshot]:
+        snapshot_before = await handle.get_snapshot(ref)
+        return holder in snapshot_before.pins, await handle.unpin(snapshot_before.id, holder)
+
+    had_pin, snapshot = client.run_on_space(space, remove_pin)
+    pin_status = f"is still pinned by {', '.join(snapshot.pins)}" if snapshot.pins else "is not pinned any more"
+    if not had_pin:
+        pin_status = f"had no pin of {holder!r}, and {pin_status}" if snapshot.pins else "was not pinned"
+    client.out.line(snapshot, f"snapshot {snapshot.id} {pin_status}")
+
+
+@snapshot.command("delete", epilog="\b\nExample:\n  lastgood snapshot delete room-17 12")
+@click.argument("space_at", metavar="SPACE", type=SPACE_AT)
+@click.argument("ref", metavar="ID|@LABEL", type=SNAPSHOT, required=False)
+@client_options
+def delete(client: Client, space_at: tuple[str, str | None], ref: str | None) -> None:
+    """Delete a snapshot."""
+    space, ref = _select_snapshot(space_at, ref)
+
+    async def delete_snapshot(handle: lastgood.Space) -> str:
+        deleted_snapshot = await handle.get_snapshot(ref)
+        await handle.delete_snapshot(deleted_snapshot.id)
+        lvc = deleted_snapshot.lvc
+        is_in_undo_log = (await handle.info()).undo_from_lvc <= lvc
+        return f"; `lastgood rollback {space} lvc:{lvc}` can still restore that state" if is_in_undo_log else ""
+
+    restore_hint = client.run_on_space(space, delete_snapshot)
+    client.out.line({"space": space, "deleted": ref}, f"deleted snapshot {ref} of {space}{restore_hint}")
+
+
+def _select_snapshot(space_at: tuple[str, str | None], ref: str | None) -> tuple[str, str]:
+    """Returns the space and the snapshot of `SPACE SNAPSHOT` or `SPACE@SNAPSHOT`. Raises UsageError."""
+    space, inline_ref = space_at
+    if (inline_ref is None) == (ref is None):
+        raise click.UsageError(f"specify one snapshot, as in `{space} 2` or `{space}@2`")
+    return space, str(SNAPSHOT.convert(inline_ref or ref, None, None))
+
+
+def _summary(snapshots: list[lastgood.Snapshot]) -> str:
+    label = f" (@{snapshots[0].label})" if snapshots and snapshots[0].label else ""
+    if len(snapshots) != 1:
+        return f"took snapshots of {format_count(len(snapshots), 'space')}{label}"
+    snapshot = snapshots[0]
+    pages = (
+        format_count(snapshot.pages, "page")
+        if snapshot.kind == "full"
+        else format_count(snapshot.dirty_pages, "dirty page")
+    )
+    pin_note = ", pinned" if snapshot.pins else ""
+    return f"snapshot {snapshot.id} of {snapshot.space}{label}: {snapshot.kind}, {pages}{pin_note}"
+
+
+def _print_snapshot(out: Output, snapshot: lastgood.Snapshot) -> None:
+    fields = "snapshot=id label space kind base lvc epoch root size pages dirty_pages bytes index created expires pins"
+    out.show(
+        snapshot,
+        fields,
+        kind=lambda kind: f"{kind} ({snapshot.reason})",
+        pins=lambda holders: ", ".join(holders) or None,
+    )
+
+
+def _print_table(out: Output, snapshots: list[lastgood.Snapshot], *, with_space: bool) -> None:
+    columns = "id label kind reason lvc size dirty=dirty_pages created pins"
+    if out.terminal:
+        columns = "id label kind lvc size created"
+        if any(snapshot.pins for snapshot in snapshots):
+            columns += " pins"
+    if with_space:
+        columns = f"space {columns}"
+    out.show(snapshots, columns, size=size_text, pins=lambda holders: ",".join(holders) or None)

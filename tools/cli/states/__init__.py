@@ -1,0 +1,1 @@
+"""Commands that create spaces, and that read, write and watch their states."""
