@@ -11,46 +11,51 @@ from importlib import import_module
 
 from benchmarks.harness import Report, machine, options
 
-SUITES = (
-    *(
-        "writes",
-        "snapshots",
-        "arena",
-        "rollback",
-        "mending",
-        "saves",
-        "archive",
-        "sqlite",
-        "routes",
-        "files",
-        "growth",
-        "nodes",
-        "fleet",
-    ),
-    *("idle", "join", "keys", "security", "overload", "parts", "etcd"),
-)
-ASKED_FOR = (
-    "live_rollback",
-    "rooms",
-    "batches",
-    "past",
-    "archive_sizes",
-    "history_copy",
-    "backups",
-    "repair",
-    "transfer",
-    "hotupdate",
-    "memento",
-    "service",
-    "soak",
-    "spaces",
-    "steady",
-)  # alone, with options of their own
+# Both tables map the name of a benchmark to its module.
+SUITES = {
+    "writes": "benchmarks.states.writes",
+    "snapshots": "benchmarks.rollbacks.snapshots",
+    "arena": "benchmarks.extensions.arena",
+    "rollback": "benchmarks.rollbacks.rollback",
+    "mending": "benchmarks.rollbacks.mending",
+    "saves": "benchmarks.states.saves",
+    "archive": "benchmarks.history.archive",
+    "sqlite": "benchmarks.extensions.sqlite",
+    "routes": "benchmarks.extensions.routes",
+    "files": "benchmarks.states.files",
+    "growth": "benchmarks.scale.growth",
+    "nodes": "benchmarks.cluster.nodes",
+    "fleet": "benchmarks.extensions.fleet",
+    "idle": "benchmarks.cluster.idle",
+    "join": "benchmarks.cluster.join",
+    "keys": "benchmarks.extensions.keys",
+    "security": "benchmarks.cluster.security",
+    "overload": "benchmarks.cluster.overload",
+    "parts": "benchmarks.cluster.parts",
+    "etcd": "benchmarks.states.etcd",
+}
+ASKED_FOR = {
+    "live_rollback": "benchmarks.rollbacks.live_rollback",
+    "rooms": "benchmarks.states.rooms",
+    "batches": "benchmarks.states.batches",
+    "past": "benchmarks.history.past",
+    "archive_sizes": "benchmarks.history.archive_sizes",
+    "history_copy": "benchmarks.history.history_copy",
+    "backups": "benchmarks.cluster.backups",
+    "repair": "benchmarks.rollbacks.repair",
+    "transfer": "benchmarks.transfer",
+    "hotupdate": "benchmarks.extensions.hotupdate",
+    "memento": "benchmarks.states.memento",
+    "service": "benchmarks.scale.service",
+    "soak": "benchmarks.scale.soak",
+    "spaces": "benchmarks.scale.spaces",
+    "steady": "benchmarks.scale.steady",
+}  # alone, with options of their own
 
 
 def main() -> int:
     if sys.argv[1:2] and sys.argv[1] in ASKED_FOR:
-        found: int = import_module(f"benchmarks.{sys.argv[1]}").main(sys.argv[2:])
+        found: int = import_module(ASKED_FOR[sys.argv[1]]).main(sys.argv[2:])
         return found
     parser = options("", "Figures of this machine.", "benchmarks.json")
     parser.add_argument("names", nargs="*", metavar="NAME", help=f"of {', '.join(SUITES)}; default: all")
@@ -64,7 +69,7 @@ def main() -> int:
     machine(report)
     for name in given.names or SUITES:
         report.note(name)
-        import_module(f"benchmarks.{name}").run(report, given.folder, full=given.full)
+        import_module(SUITES[name]).run(report, given.folder, full=given.full)
         report.save(given.results)  # Ctrl-C must not lose the results so far
     return 0
 

@@ -16,8 +16,8 @@ from pathlib import Path
 import uvloop
 
 import lastgood
+from benchmarks.cluster.join import SETTINGS, add_member, until_it_votes
 from benchmarks.harness import MIB, fill_content, leader_of, local_cluster
-from benchmarks.join import SETTINGS, add_member, until_it_votes
 from benchmarks.transfer.measures import CALM_S, SETTLE_S, TIMEOUT_S, Onlooker, Results, Writes
 from lastgood_server.chaos.network.proxied import Fabric
 from lastgood_server.cluster.config import NodeConfig, Peer

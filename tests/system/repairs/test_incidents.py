@@ -11,7 +11,7 @@ import json
 
 import pytest
 
-from benchmarks.incidents import INCIDENTS, playing
+from benchmarks.rollbacks.incidents import INCIDENTS, playing
 from tests.system.users import User
 from tests.waiting import eventually
 

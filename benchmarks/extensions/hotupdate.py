@@ -15,8 +15,9 @@ from typing import Any, Final
 
 import numpy as np
 
-from benchmarks import arena, rollback
+from benchmarks.extensions import arena
 from benchmarks.harness import Report, machine, options, provenance, replace_table
+from benchmarks.rollbacks import rollback
 from examples.arena_server import __main__ as demo
 from lastgood.arena import Settings
 from lastgood_server.tools.local import LocalCluster

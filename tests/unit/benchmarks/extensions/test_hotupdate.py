@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from benchmarks import hotupdate
+from benchmarks.extensions import hotupdate
 from benchmarks.harness import replace_table
 
 DOCUMENT = {"at": "2026-01-01 10:00:00", "kernel": "6.12", "python": "3.11.7", "runs": 3, "players": 1000}

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks import memento
-from benchmarks.memento import CHANGES, CODECS, FIELDS, main, tried, values
+from benchmarks.states import memento
+from benchmarks.states.memento import CHANGES, CODECS, FIELDS, main, tried, values
 
-PAGE = Path(__file__).resolve().parents[3] / "docs" / "memento.md"
+PAGE = Path(__file__).resolve().parents[4] / "docs" / "memento.md"
 
 
 def rows() -> dict[str, list[str]]:

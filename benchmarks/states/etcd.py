@@ -7,10 +7,10 @@ import random
 
 import uvloop
 
-from benchmarks import writes
 from benchmarks.etcd_nodes import EtcdNodes, missing
 from benchmarks.grpc_load import load, message
 from benchmarks.harness import VALUE_BYTES, Report
+from benchmarks.states import writes
 
 PUT, RANGE = "/etcdserverpb.KV/Put", "/etcdserverpb.KV/Range"
 

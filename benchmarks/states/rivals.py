@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.harness import Report, quantile, timed
-from benchmarks.rival_stores import CLIENTS, STARTERS, NotInstalled, RoomStore
+from benchmarks.states.rival_stores import CLIENTS, STARTERS, NotInstalled, RoomStore
 from lastgood_server.chaos.game_day.game import Game
 
 ROOMS = 64

@@ -15,10 +15,10 @@ from urllib.parse import urlsplit
 import uvloop
 
 from benchmarks import grpc_load, http_load
-from benchmarks.etcd import PUT, RANGE
 from benchmarks.etcd_nodes import EtcdNodes, missing
 from benchmarks.harness import Report, leader_of, local_cluster, machine, options, processor_s_with_children
-from benchmarks.rooms import CLIENTS, Load, Rooms
+from benchmarks.states.etcd import PUT, RANGE
+from benchmarks.states.rooms import CLIENTS, Load, Rooms
 
 ROOMS = 1_000
 ETCD_TXN_PUTS = 128  # etcd's default limit

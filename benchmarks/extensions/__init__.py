@@ -1,0 +1,1 @@
+"""Benchmarks of optional features: SQLite, keys, routes, fleets, arenas and hot updates."""

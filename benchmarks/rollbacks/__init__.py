@@ -1,0 +1,1 @@
+"""Benchmarks of snapshots, rollbacks and repairs."""

@@ -1,0 +1,1 @@
+"""Benchmarks with very many spaces or long running times."""
