@@ -104,6 +104,14 @@ class UndoLogCursor:
     position: int
 
 
+class ExtentPart(NamedTuple):
+    """Consecutive frames from the start of an extent, and what is left of the extent."""
+
+    first_seq: int  # the sequence number of the first frame
+    frames: list[tuple[int, memoryview]]  # (kind, payload)
+    rest: Extent | None
+
+
 class Extent(NamedTuple):
     """A range of records in one segment, from the log position `position` to at most the file offset `stop`."""
 
@@ -112,25 +120,22 @@ class Extent(NamedTuple):
     position: int
     stop: int
 
-    def read(self, bytes_max: int) -> tuple[list[tuple[int, memoryview]], Extent | None]:
-        """Reads about `bytes_max`, on any thread. Returns (kind, payload) per record, and the remaining extent or None.
+    def read(self, bytes_max: int) -> ExtentPart:
+        """Reads about `bytes_max`, on any thread. Raises OSError.
 
         Reading stops before the first invalid frame, and reading the remaining extent then raises Corrupt. This is
         expected in a segment from before the last restart, because its end is not known.
         """
         offset = self.position & OFFSET_MASK
-        raw = read_or_empty(self.file, min(bytes_max, self.stop - offset), offset)
+        raw = self.file.pread(min(bytes_max, self.stop - offset), offset)
         first_header = unpack_frame_header(raw, 0, self.salt)
         if first_header is not None and FRAME_HEADER_BYTES + first_header.payload_bytes > len(raw):
-            raw = read_or_empty(
-                self.file, min(FRAME_HEADER_BYTES + first_header.payload_bytes, self.stop - offset), offset
-            )
+            raw = self.file.pread(min(FRAME_HEADER_BYTES + first_header.payload_bytes, self.stop - offset), offset)
         records, bytes_read = read_intact_frames(memoryview(raw), self.salt)
-        if not records:
+        if first_header is None or not records:
             raise Corrupt(self.file.path, offset, "an undo record", bytes(raw[:FRAME_HEADER_BYTES]).hex())
-        if offset + bytes_read < self.stop:
-            return records, self._replace(position=self.position + bytes_read)
-        return records, None
+        rest = self._replace(position=self.position + bytes_read) if offset + bytes_read < self.stop else None
+        return ExtentPart(first_header.seq, records, rest)
 
 
 class UndoLog:

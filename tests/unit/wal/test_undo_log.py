@@ -257,7 +257,7 @@ def followed(log: UndoLog, position: int) -> list[tuple[int, bytes]]:
     found = []
     for extent in log.extents(position):
         while extent is not None:
-            records, extent = extent.read(1_500)
+            _, records, extent = extent.read(1_500)
             found += [(content, bytes(record)) for content, record in records]
     return found
 
@@ -282,7 +282,7 @@ def test_extent_returns_records_before_corrupt_frame_and_then_raises():
     positions = [log.append(bytes([number]) * 100) for number in range(5)]
     (extent,) = log.extents(0)
     extent.file.pwrite(b"!", (positions[3] & 0xFFFFFFFF) + 50)
-    records, rest = extent.read(1 << 20)
+    _, records, rest = extent.read(1 << 20)
     assert [record[0] for _, record in records] == [0, 1, 2]
     with pytest.raises(Corrupt):
         rest.read(1 << 20)
