@@ -142,6 +142,21 @@ def make_draft(
     return RunDraft(run, epoch, state, records)
 
 
+def state_before(records: Records, state: bytes, prefix_bytes: int) -> bytes | None:
+    """Undoes consecutive changes in the first `prefix_bytes` of the state after them. Returns None if it cannot."""
+    metadata = records.metadata
+    is_small = min(prefix_bytes, int(metadata[:, [SIZE_BEFORE, SIZE]].max())) <= SMALL_STATE_BYTES_MAX
+    if not (metadata[:, FLAGS] & (RESTORES_SMALL_PREFIX if is_small else RESTORES_MEDIUM_PREFIX)).all():
+        return None
+    prefix = memoryview(bytearray(state.ljust(SMALL_STATE_BYTES_MAX if is_small else prefix_bytes, b"\0")))
+    try:
+        for ranges, images in zip(records.ranges[::-1], records.images[::-1], strict=True):
+            undo_in_prefix(prefix, ranges, images)
+    except CorruptDelta:
+        return None
+    return bytes(prefix[: int(metadata[0, SIZE_BEFORE])])
+
+
 def clip_to_prefix(draft: RunDraft) -> RunDraft:
     """Drops the before-images that lie beyond the stored prefix of the state."""
     prefix_bytes = prefix_bytes_of(draft.records.metadata)
