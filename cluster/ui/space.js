@@ -103,15 +103,21 @@ function selectionHint(lookupProblem) {
 /** Shows the counters that trigger the next baseline snapshot, and their thresholds. */
 function BaselineProgress({ info, snapshots, rollbacks }) {
   const { baseline, policy } = info;
-  if (!baseline) return html`<p class="dim" id="dirty">No baseline yet: automatic snapshots begin after the first snapshot.</p>`;
+  if (!baseline && policy.baseline !== "full") {
+    return html`<p class="dim" id="dirty">No baseline yet: the counters that trigger automatic snapshots are inactive until the space
+      has a snapshot, or its policy's <code>baseline</code> is <code>full</code>.</p>`;
+  }
   const formatPercent = (ratio) => `${Math.round(100 * ratio)} %`;
-  const baselineSnapshot = snapshots.find((snapshot) => snapshot.id === baseline);
-  return html`<p class="dim" id="dirty">Since the baseline, snapshot ${baseline}:${" "}
-    ${formatCount(info.baseline_dirty_pages)} of ${pluralize(info.pages, "page")} changed (${formatPercent(info.dirty_ratio)})${
-    baselineSnapshot && ` in ${pluralize(countWritesSince(rollbacks, info.lvc, baselineSnapshot.lvc), "version")}`}.${" "}
+  const baselineLvc = snapshots.find((snapshot) => snapshot.id === baseline)?.lvc;
+  const dirtyPageCount = Math.min(info.baseline_dirty_pages, info.pages); // The space may have shrunk.
+  const isRatioActive = info.pages >= policy.dirty_pages_min || info.baseline_dirty_pages >= policy.dirty_pages_min;
+  return html`<p class="dim" id="dirty">${baseline ? `Since the baseline, snapshot ${baseline}` : "No baseline yet"}:${" "}
+    ${formatCount(dirtyPageCount)} of ${pluralize(info.pages, "page")} changed (${formatPercent(info.dirty_ratio)})${
+    baselineLvc !== undefined && ` in ${pluralize(countWritesSince(rollbacks, info.lvc, baselineLvc), "version")}`}.${" "}
     The next is due at <span class="whole">
       ${formatPercent(policy.dirty_ratio)}</span> and at least ${pluralize(policy.dirty_pages_min, "page")},${" "}
-    or at ${pluralize(policy.lvc_delta, "version")}.</p>`;
+    or at ${pluralize(policy.lvc_delta, "version")}.${
+    !isRatioActive && ` The dirty ratio is inactive, because the space has fewer than ${pluralize(policy.dirty_pages_min, "page")}.`}</p>`;
 }
 
 /** Resolves a moment on the node. The result has the fields of `findMoment`, plus the `requested` text. */

@@ -39,6 +39,7 @@ from lastgood_server.node.log.levels import (
     EXACT_BULK_UNDO,
     OWNER_INHERITANCE,
     SELECTIVE_ROLLBACK,
+    SNAPSHOT_ORIGINS,
 )
 from lastgood_server.node.log.results import (
     NAME_HASH_LIMIT,
@@ -58,12 +59,8 @@ from lastgood_server.node.rollback.planning import (
 from lastgood_server.node.rollback.resolve import (
     SPACES_PER_SLICE,
 )
-from lastgood_server.node.snapshots.take import (
-    ROLLBACK_PREPARATION_MS_MAX,
-    expire_snapshot,
-    snapshot_older_state,
-    trim_rings,
-)
+from lastgood_server.node.snapshots.retention import expire_snapshot, trim_rings
+from lastgood_server.node.snapshots.take import ROLLBACK_PREPARATION_MS_MAX, snapshot_older_state
 from lastgood_server.node.state.registry import PREPARED_ROLLBACK_TTL, Registry
 from lastgood_server.node.state.space import MOMENT, SpaceState
 from lastgood_server.node.tables.bulk import BulkEnd, BulkOperation, BulkSnapshot, BulkUndoSnapshot
@@ -160,6 +157,10 @@ class BulkRollbacks:
         registry = self.registry
         entry = self.catalogue.moment
         if space.gone is None:
+            if registry.level >= SNAPSHOT_ORIGINS and space.seen < bulk_seq:
+                # The IDs that were reserved for pending operations may have been shown to users.
+                reserved_count = registry.bulk.id_offset(space.seen, bulk_seq)
+                space.snapshot_seq += max(reserved_count, registry.bulk.retired_ids(space.seen))
             space.seen = registry.bulk.seq
         previous_id = dict(space.taken).get(bulk_seq)
         space.taken = tuple((seq, snapshot_id) for seq, snapshot_id in space.taken if seq != bulk_seq)

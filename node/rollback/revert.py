@@ -39,7 +39,8 @@ from lastgood_server.node.pages.page_table import (
 )
 from lastgood_server.node.rollback.count import WHOLE_STATE, changes_since, record_rollback
 from lastgood_server.node.rollback.undo_records import PastState, slots_to_undo, undo_to_version
-from lastgood_server.node.snapshots.take import ApplyContext, resolve_kind, take_snapshot
+from lastgood_server.node.snapshots.context import ApplyContext
+from lastgood_server.node.snapshots.take import resolve_kind, take_snapshot
 from lastgood_server.node.state.space import MOMENT, SnapshotState, SpaceState
 from lastgood_server.node.tables.events import EventBook
 from lastgood_server.node.undo.record import (

@@ -1,7 +1,8 @@
-"""Finds the snapshots of updates, and explains to users why a labelled snapshot no longer exists.
+"""Finds the snapshots of updates, and explains to users why a snapshot no longer exists.
 
-Labelled snapshots and those of updates have their own limit, `policy.labelled`. Users do not expect a label to vanish,
-so an eviction is reported in the response that caused it, in an event, and whenever the label is requested later.
+Users do not expect a snapshot to vanish, so an eviction is reported in the response that caused it, in an event, and
+whenever the snapshot is requested soon afterwards. Apply stores these messages with its results, so the text for a
+removal below level SNAPSHOT_ORIGINS must not change.
 """
 
 from __future__ import annotations
@@ -12,24 +13,31 @@ from typing import Final, TypeVar
 
 import msgspec
 
+from lastgood_server.node.log.levels import SNAPSHOT_ORIGINS
 from lastgood_server.node.log.results import LABELLED_DEFAULT, Refusal, SnapshotInfo
-from lastgood_server.node.state.image import RemovedLabel
+from lastgood_server.node.snapshots.context import ApplyContext, EvictedSnapshot
+from lastgood_server.node.state.image import Removal
 from lastgood_server.node.state.registry import Registry
-from lastgood_server.node.state.space import SnapshotState, SpaceState
+from lastgood_server.node.state.space import TEMPORARY, SnapshotState, SpaceState
 
 REMOVED_LABELS_MAX: Final = 16  # The number of removed labels that a space remembers.
+REMOVED_NUMBERS_MAX: Final = 8  # The number of other removed snapshots that it remembers.
 NOTICE_SNAPSHOTS_MAX: Final = 3  # A notice lists at most this many snapshots.
 SPACES_PER_SLICE: Final = 64
-RETENTION_HINT: Final = "pin what must stay longer (--pin), or raise the policy's `labelled`"
+CLUSTER_LIMIT: Final = "cluster"  # The cause of a removal by a bound on bulk operations.
+CLUSTER_LIMIT_EXPLANATION: Final = "the cluster retains a limited number of snapshots of many spaces"
 
-EvictedSnapshot = tuple[SnapshotInfo, str]  # The snapshot, and an explanation for users.
 ResultT = TypeVar("ResultT", bound=msgspec.Struct)
 
 
-def explain_eviction(space: SpaceState) -> str:
-    """Returns a message that tells users why a labelled snapshot was evicted."""
-    limit = space.policy.labelled or space.policy.ring
-    return f"space {space.name!r} keeps its newest {limit} labelled snapshots; {RETENTION_HINT}"
+def explain_eviction(space: SpaceState, setting: str = "labelled") -> str:
+    """Returns a message that tells users why the policy's setting `labelled` or `ring` has evicted a snapshot."""
+    if setting == "ring":
+        limit_text = f"{space.policy.ring} unlabelled snapshots of each origin"
+    else:
+        limit_text = f"{space.policy.labelled or space.policy.ring} labelled snapshots"
+    hint = f"pin what must stay longer (--pin), or raise the policy's `{setting}`"
+    return f"space {space.name!r} keeps its newest {limit_text}; {hint}"
 
 
 def rollback_to_time_hint(wall_ms: int) -> str:
@@ -38,22 +46,60 @@ def rollback_to_time_hint(wall_ms: int) -> str:
     return f"To go back all the same, name its time: {timestamp.replace('+00:00', 'Z')}"
 
 
-def remember_label(space: SpaceState, info: SnapshotInfo, at_ms: int) -> None:
-    """Records the removal of a snapshot's label, unless another snapshot still has that label."""
-    if info.label is not None and info.label not in space.labels:
-        other_labels = [removal for removal in space.removed_labels if removal.label != info.label]
-        space.removed_labels = (*other_labels, RemovedLabel(info.label, info.id, at_ms))[-REMOVED_LABELS_MAX:]
+def remember_removal(space: SpaceState, info: SnapshotInfo, entry: ApplyContext, cause: str) -> None:
+    """Records the removal of a snapshot. `cause` is `deleted`, `ttl`, `ring` or `labelled`."""
+    label = info.label if info.label is not None and info.label not in space.labels else ""
+    if entry.level >= SNAPSHOT_ORIGINS and info.reason != TEMPORARY:
+        add_removal(space, label, info.id, entry.wall_ms, cause)
+    elif entry.level < SNAPSHOT_ORIGINS and label:
+        add_removal(space, label, info.id, entry.wall_ms)
+
+
+def add_removal(space: SpaceState, label: str, *other_fields: int | str) -> None:
+    """Appends the fields of a `Removal`. Labels have their own limit, so that frequent removals do not hide them."""
+    removals = [stored for stored in space.removed_labels if not label or stored[0] != label]
+    of_same_kind = [stored for stored in removals if bool(stored[0]) == bool(label)]
+    if len(of_same_kind) >= (REMOVED_LABELS_MAX if label else REMOVED_NUMBERS_MAX):
+        removals.remove(of_same_kind[0])
+    space.removed_labels = (*removals, (label, *other_fields))
+
+
+def _find_removal(space: SpaceState, ref: str) -> Removal | None:
+    """Returns the remembered removal of a snapshot ID or `@label`. Older levels can be found only by label."""
+    for removal in (Removal(*stored) for stored in space.removed_labels):
+        if (removal.label and ref == f"@{removal.label}") or (removal.cause and ref == str(removal.snapshot)):
+            return removal
+    return None
+
+
+def explain_removal(space: SpaceState, ref: str) -> str | None:
+    """Returns when and why the snapshot with this ID or `@label` was removed, or None if the cause is unknown."""
+    removal = _find_removal(space, ref)
+    if removal is None or not removal.cause:
+        return None
+    subject = f"snapshot {removal.snapshot}" + (" of that label" if ref.startswith("@") else "")
+    timestamp = _format_time(removal.at_ms)
+    if removal.cause == "deleted":
+        return f"{subject} was deleted at {timestamp}"
+    if removal.cause == "ttl":
+        return f"{subject} expired at {timestamp}, when its TTL ended"
+    is_cluster_limit = removal.cause == CLUSTER_LIMIT
+    explanation = CLUSTER_LIMIT_EXPLANATION if is_cluster_limit else explain_eviction(space, removal.cause)
+    return f"{subject} was displaced by newer ones at {timestamp}; {explanation}"
+
+
+def _format_time(wall_ms: int) -> str:
+    return f"{datetime.fromtimestamp(wall_ms // 1000, UTC):%Y-%m-%dT%H:%M:%SZ}"
 
 
 def unknown_snapshot(space: SpaceState, ref: str) -> Refusal:
-    """Returns the refusal for a missing snapshot ID or `@label`, with the time of its removal if known."""
+    """Returns the refusal for a missing snapshot ID or `@label`, with the time and cause of its removal if known."""
     detail = f"space {space.name!r} has no snapshot {ref!r}"
-    for removal in space.removed_labels:
-        if ref == f"@{removal.label}":
-            timestamp = f"{datetime.fromtimestamp(removal.at_ms // 1000, UTC):%Y-%m-%dT%H:%M:%SZ}"
-            detail += (
-                f": snapshot {removal.snapshot} of that label was removed at {timestamp}; {explain_eviction(space)}"
-            )
+    if (explanation := explain_removal(space, ref)) is not None:
+        detail += f": {explanation}"
+    elif (removal := _find_removal(space, ref)) is not None:
+        timestamp = _format_time(removal.at_ms)
+        detail += f": snapshot {removal.snapshot} of that label was removed at {timestamp}; {explain_eviction(space)}"
     return Refusal("not_found", detail)
 
 
@@ -63,8 +109,8 @@ def with_eviction_notice(result: ResultT, evictions: list[EvictedSnapshot]) -> R
         return result
     names = []
     for info, _ in evictions[:NOTICE_SNAPSHOTS_MAX]:
-        label = "of an update" if info.label is None else f"@{info.label}"
-        names.append(f"{info.id} ({label}) of {info.space!r}")
+        label = " (of an update)" if info.reason == "update" else "" if info.label is None else f" (@{info.label})"
+        names.append(f"{info.id}{label} of {info.space!r}")
     listing = ", ".join(names)
     unlisted_count = len(evictions) - len(names)
     if unlisted_count:
@@ -93,7 +139,8 @@ def find_update_snapshot(registry: Registry, space: SpaceState, update: str) -> 
         if not snapshot_ids and space.created_ms >= info.opened_ms:
             return Refusal("not_found", f"space {space.name!r} was made after {update_name} began")
         snapshot_id = snapshot_ids[0] if snapshot_ids else None
-        detail = f"snapshot {snapshot_id} of {update_name} is gone; {explain_eviction(space)}"
+        explanation = explain_removal(space, str(snapshot_id)) or explain_eviction(space)
+        detail = f"snapshot {snapshot_id} of {update_name} is gone; {explanation}"
         return Refusal("not_found", f"{detail}. {rollback_to_time_hint(info.opened_ms)}")
     return Refusal("not_found", f"there is no update {update!r} over space {space.name!r}, or it ended long ago")
 

@@ -1,7 +1,7 @@
 """Validates snapshot policies, and decides from replicated counters when an automatic snapshot is due.
 
-A *hybrid* snapshot is a difference from the baseline, and becomes the new baseline. `policy.ring` is the number of
-snapshots of each origin, such as requested or automatic, that a space retains.
+A *hybrid* snapshot is a difference from the baseline, and becomes the new baseline. If `policy.baseline` is set, a full
+snapshot is taken instead. `policy.ring` is the number of snapshots of each origin that a space retains.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ POLICY_DEFAULT: Final = PolicyRecord(labelled=LABELLED_DEFAULT)
 def decide_snapshot(
     *, baseline_dirty_pages: int, pages: int, transactions: int, chain: int, policy: PolicyRecord, chain_max: int
 ) -> SnapshotReason | None:
-    """Returns the reason why a hybrid snapshot is due, or None. The space must have a baseline.
+    """Returns the reason why a new baseline is due, or None.
 
     `transactions` and `chain` are the numbers of transactions and incremental snapshots since the baseline.
     """
@@ -38,6 +38,11 @@ def decide_snapshot(
     if chain > chain_max:
         return "chain"
     return None
+
+
+def baseline_kind(policy: PolicyRecord) -> str:
+    """Returns the kind of the snapshots that the counters trigger."""
+    return "full" if policy.baseline else "hybrid"
 
 
 def lately_max(policy: PolicyRecord) -> int:
@@ -52,8 +57,9 @@ def lately_max(policy: PolicyRecord) -> int:
 def make_policy(overrides: dict[str, float | int | None] | None, base: PolicyRecord = POLICY_DEFAULT) -> PolicyRecord:
     """Returns `base` with the overrides applied. Raises ValueError with the invalid field, its value and its bounds."""
     fields = dict(overrides or {})
-    if "conditional" in fields:  # False is stored as UNSET, which preserves the encoding of earlier releases.
-        base = replace(base, conditional=1 if fields.pop("conditional") else UNSET)
+    for flag in ("conditional", "baseline"):
+        if flag in fields:  # False is stored as UNSET, which preserves the encoding of earlier releases.
+            base = replace(base, **{flag: 1 if fields.pop(flag) else UNSET})
     for name, value in fields.items():
         if name not in POLICY_FIELDS or getattr(base, name) is UNSET:
             raise ValueError(f"policy has no member {name!r}")

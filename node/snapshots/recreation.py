@@ -8,7 +8,8 @@ rollback would restore them.
 
 from __future__ import annotations
 
-from lastgood_server.node.snapshots.take import ApplyContext, apply_snapshot_retention
+from lastgood_server.node.snapshots.context import ApplyContext
+from lastgood_server.node.snapshots.retention import apply_snapshot_retention
 from lastgood_server.node.state.image import PreviousSettings
 from lastgood_server.node.state.packed_policy import decode_policy, encode_policy, kept_policy
 from lastgood_server.node.state.space import SnapshotState, SpaceState

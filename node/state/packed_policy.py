@@ -10,7 +10,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from lastgood_server.node.log.results import BasicPolicy, PolicyRecord
-from lastgood_server.node.state.image import PreviousSettings, RemovedLabel, SpaceDeletion, StoredPolicy, extend_policy
+from lastgood_server.node.state.image import PreviousSettings, SpaceDeletion, StoredPolicy, StoredRemoval, extend_policy
 from lastgood_server.node.tables.bulk import Absences
 
 _encode: Final = msgspec.msgpack.Encoder().encode
@@ -20,7 +20,7 @@ _decode: Final = msgspec.msgpack.Decoder().decode
 @lru_cache(maxsize=1_024)
 def kept_policy(
     policy: PolicyRecord,
-    removed_labels: tuple[RemovedLabel, ...],
+    removed_labels: tuple[StoredRemoval, ...],
     caught_up_bulk_seq: int,
     bulk_snapshots: tuple[tuple[int, int], ...],
     deletion: SpaceDeletion | None,
@@ -41,7 +41,7 @@ def kept_policy(
             owner=owner or UNSET,
         )
     )
-    return extend_policy(stored_policy, conditional=policy.conditional)
+    return extend_policy(stored_policy, conditional=policy.conditional, baseline=policy.baseline)
 
 
 def _settings_of(stored_policy: StoredPolicy) -> list[Any]:
@@ -65,8 +65,13 @@ def policy_of(stored_policy: StoredPolicy) -> PolicyRecord:
 
 @lru_cache(maxsize=1_024)
 def encode_policy(stored_policy: StoredPolicy) -> bytes:
-    """Encodes the settings of a policy as a list in field order, omitting those that are unset."""
+    """Encodes the settings of a policy as a list in field order, omitting those that are unset.
+
+    If `baseline` is set, a 0 takes the place of an unset `conditional`.
+    """
     settings = _settings_of(_normalize_numbers(stored_policy))
+    if stored_policy.baseline:
+        return _encode([0 if value is UNSET else value for value in settings])
     return _encode([value for value in settings if value is not UNSET])
 
 
@@ -74,4 +79,5 @@ def encode_policy(stored_policy: StoredPolicy) -> bytes:
 def decode_policy(encoded: bytes) -> PolicyRecord:
     """Inverse of `encode_policy`. Raises msgspec.MsgspecError."""
     settings = msgspec.convert(_decode(encoded), list[float | int | None])
-    return msgspec.convert(dict(zip(PolicyRecord.__struct_fields__, settings, strict=False)), PolicyRecord)
+    policy = msgspec.convert(dict(zip(PolicyRecord.__struct_fields__, settings, strict=False)), PolicyRecord)
+    return replace(policy, conditional=policy.conditional or UNSET)

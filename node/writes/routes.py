@@ -10,7 +10,7 @@ from __future__ import annotations
 from itertools import islice
 from typing import Final
 
-from lastgood_server.node.snapshots.take import ApplyContext
+from lastgood_server.node.snapshots.context import ApplyContext
 from lastgood_server.node.state.registry import Registry
 from lastgood_server.node.tables.keys import (
     KvBook,

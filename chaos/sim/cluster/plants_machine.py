@@ -22,7 +22,7 @@ from lastgood_server.node.log.commands import Key
 from lastgood_server.node.log.results import EventRecord, Refusal
 from lastgood_server.node.machine import StateMachine
 from lastgood_server.node.rollback.revert import Reverter
-from lastgood_server.node.snapshots.take import expire_snapshot
+from lastgood_server.node.snapshots.retention import expire_snapshot
 from lastgood_server.node.state.freeze import Freezer
 from lastgood_server.node.state.freeze_ahead import Images, Preparation
 from lastgood_server.node.state.idempotency import IdempotencyBook

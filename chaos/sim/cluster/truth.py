@@ -79,6 +79,7 @@ from lastgood_server.node.machine import StateMachine
 from lastgood_server.node.pages.damage import RottenPage
 from lastgood_server.node.rollback.catch_up import resolved
 from lastgood_server.node.snapshots.policy import lately_max
+from lastgood_server.node.snapshots.retention import labelled_rings, unlabelled_rings
 from lastgood_server.node.state.idempotency import NOT_STORED
 from lastgood_server.node.state.space import MOMENT, SnapshotState, SpaceState
 from lastgood_server.node.undo.record import Context
@@ -256,9 +257,9 @@ class Truth:
         for identity, (pinned, due_ms) in truth.alive.items():
             if identity in space.snapshots or space.name in self._deleted:
                 continue
-            over = any(len(kept) >= ring for kept in space.rings(self.level))
+            over = any(len(kept) >= ring for kept in unlabelled_rings(space, self.level))
             over = over or len(space.ring("automatic")) >= lately_max(space.policy)
-            over = over or len(space.ring("labelled")) >= (space.policy.labelled or 1)
+            over = over or any(len(kept) >= (space.policy.labelled or 1) for kept in labelled_rings(space, self.level))
             if pinned or not (over or (due_ms is not None and due_ms <= self.now_ms)):
                 text = f"{space.name}@{identity} (pinned {pinned}, due {due_ms}) is gone at {self.now_ms} ms"
                 self._bad("5 snapshots", f"entry {index}: {text}")

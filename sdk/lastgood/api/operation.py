@@ -96,7 +96,7 @@ Url = Annotated[str, Meta(pattern=f"^https?://{_HOST}(?::[0-9]{{1,5}})?{END}")]
 Label = Annotated[str, Meta(min_length=1, max_length=128)]
 Moment = Annotated[str, Meta(min_length=1, max_length=192)]  # docs/rollback.md, "Moments"
 Reason = Annotated[str, Meta(max_length=1024)]
-Notice = str | UnsetType  # reports the labelled snapshots that the request evicted, if any, and how to keep them
+Notice = str | UnsetType  # reports the snapshots that the request evicted, if any, and how to keep them
 TtlS = Annotated[float, Meta(ge=1, le=1e9)]
 Limit = Annotated[int, Meta(ge=1, le=1000)]
 Consistency = Literal["linearizable", "stale"]

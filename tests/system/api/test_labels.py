@@ -38,7 +38,7 @@ def test_evicted_label_is_reported_in_responses_errors_and_events(user: User, ap
     assert "(@two)" in api.good("POST", f"/v1/spaces/{room}/snapshots", {"label": "three"})["notice"]
     assert "notice" not in api.good("POST", f"/v1/spaces/{room}/snapshots", {})
     missed = user.run("rollback", room, "@one", code=1)
-    assert "not_found" in missed and "was removed at 20" in missed and "--pin" in missed
+    assert "not_found" in missed and "was displaced by newer ones at 20" in missed and "--pin" in missed
     events = api.good("GET", f"/v1/events?index=0&types=snapshot.expired&space={room}")
     assert ["--pin" in event["detail"] for event in events if event["cause"] == "labelled"] == [True] * len(events)
     assert user.json("space", "set", room, "--no-ttl")["policy"]["ttl_s"] is None

@@ -51,6 +51,7 @@ from lastgood_server.node.log.levels import (
     LAST_CHANGE_TIMES,
     PACKED_SPACES,
     ROLLBACK_HISTORY,
+    SNAPSHOT_ORIGINS,
     SPARSE_UNDO_BLOBS,
     Build,
 )
@@ -58,6 +59,7 @@ from lastgood_server.node.log.limits import POSITION_BITS, StateLimits
 from lastgood_server.node.pages.heap import HeapSet
 from lastgood_server.node.pages.page_table import FROZEN, Leaf
 from lastgood_server.node.state.roots import hash_leaf
+from lastgood_server.node.tables import bulk
 from lastgood_server.wal.checks import Corrupt
 from lastgood_server.wal.disk import RealDisk
 from tests.unit.node.durable import DurableNode
@@ -172,6 +174,21 @@ def test_last_change_rows_match_golden_file(tmp_path):
     packed = bytes.fromhex(next(line for line in found.splitlines() if line.startswith(SPACE)).split()[2])
     stamp_stop = 156 + 5 + 16 + 44 + unpack_from("<I", packed, 10)[0]  # one leaf, entry and undo record
     assert (packed[0], unpack_from("<QQQ", packed, stamp_stop - 24)) == (2, (3, 1_001_002, 0))
+
+
+def test_retention_rows_match_golden_file(tmp_path, monkeypatch):
+    """The rows contain the ledger, a pruned bulk snapshot, removals with their causes, and the policy `baseline`."""
+    monkeypatch.setattr(bulk, "OPERATIONS_MAX", 1)
+    node = DurableNode(str(tmp_path / "n"), [], level=1, limits=StateLimits(update_spaces_max=1))
+    node.apply(RaiseLevel(Build(SNAPSHOT_ORIGINS, "0.9.0")), now_ms=1_000)
+    node.apply(*(CreateSpaceOp(name, policy={"baseline": 1, "ring": 1}) for name in "ab"), now_ms=1_001)
+    node.apply(Tx("b", [(leaf << 20, b"good") for leaf in range(65)]), now_ms=1_002)
+    node.apply(*(TakeSnapshotsOp([name]) for name in "abab"), now_ms=1_003)
+    for label in ("v1", "v2"):
+        node.apply(TakeSnapshotsOp(prefix="", label=label), now_ms=1_004)
+    node.checkpoint()
+    golden_rows = (GOLDEN.parent / "checkpoint-retention.txt").read_text()
+    assert listing(node, (SPACE, "mark")) == golden_rows, "a change of these rows needs a new feature level"
 
 
 def test_blob_row_with_holes_matches_golden_file(tmp_path):

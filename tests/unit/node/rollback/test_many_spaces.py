@@ -449,11 +449,11 @@ def test_undo_snapshot_does_not_evict_the_rollback_target(rig: Rig) -> None:
 
 
 def test_refusal_for_an_evicted_update_snapshot_suggests_its_time(rig: Rig) -> None:
-    """These spaces keep one labelled snapshot, and the archive keeps times for longer."""
+    """These spaces keep the snapshot of one update, and the archive keeps times for longer."""
     update = rig.one(OpenUpdateOp("v2", 60_000, prefix=""))
     write(rig, b"new")
     rig.one(ConfirmUpdateOp(update.id))
-    rig.one(TakeSnapshotsOp(prefix="", label="later"))
+    rig.one(ConfirmUpdateOp(rig.one(OpenUpdateOp("later", 60_000, prefix="")).id))
     opened = datetime.fromtimestamp(update.opened_ms / 1000, UTC).strftime("%Y-%m-%dT%H:%M:%S")
     assert f"name its time: {opened}." in rig.one(RollbackSpacesOp("update:v2", "")).detail
 

@@ -70,6 +70,8 @@ def test_expired_undo_is_refused(monkeypatch) -> None:
     undo = rig.one(RollbackSpacesOp("@good", "a")).undo
     write(rig, "a2", b"later")
     forget_bulk(rig, monkeypatch)
+    for _ in range(4):  # only other rollbacks displace an undo
+        rig.one(RollbackSpacesOp("@savepoint", "b"))
     assert rig.one(RollbackSpacesOp(f"@{undo}", "a")).extra == {"known": False}
 
 

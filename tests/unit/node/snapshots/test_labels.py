@@ -20,7 +20,7 @@ from lastgood_server.node.log.commands import (
     Tick,
     Tx,
 )
-from lastgood_server.node.log.levels import DELETE_DURING_BACKUP, UPDATE_HOLDERS, Build
+from lastgood_server.node.log.levels import DELETE_DURING_BACKUP, SNAPSHOT_ORIGINS, UPDATE_HOLDERS, Build
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.log.results import Refusal, RollbackDone, SpaceDone
 from lastgood_server.node.snapshots.labels import REMOVED_LABELS_MAX
@@ -65,7 +65,8 @@ def test_evicted_label_is_reported_in_the_response_and_in_later_lookups(rig):
     (event,) = expired(rig)
     assert (event["id"], event["label"], event["cause"]) == (1, "v1", "labelled") and "--pin" in event["detail"]
     code, detail = refused(rig.one(RollbackOp("a", snapshot="@v1")))
-    assert code == "not_found" and "snapshot 1 of that label was removed at 1970-01-01T01:00:01Z" in detail
+    verb = "displaced by newer ones" if rig.initial_level >= SNAPSHOT_ORIGINS else "removed"
+    assert code == "not_found" and f"snapshot 1 of that label was {verb} at 1970-01-01T01:00:01Z" in detail
     assert "--pin" in detail and refused(rig.machine.snapshot("a", "@v1")) == (code, detail)
     assert refused(rig.machine.snapshot("a", "@v0"))[1] == "space 'a' has no snapshot '@v0'"
 
@@ -74,9 +75,7 @@ def test_removed_labels_are_bounded_and_can_be_reused(rig):
     rig.apply(CreateSpaceOp("a", policy={"labelled": 1}))
     rig.apply(*(TakeSnapshotsOp(["a"], label=f"v{number}") for number in range(REMOVED_LABELS_MAX + 3)))
     space = rig.machine.registry.by_name["a"]
-    assert [removed.label for removed in space.removed_labels] == [
-        f"v{number}" for number in range(2, REMOVED_LABELS_MAX + 2)
-    ]
+    assert space.recently_removed_labels() == [f"@v{number}" for number in range(2, REMOVED_LABELS_MAX + 2)]
     rig.apply(*(TakeSnapshotsOp(["a"], label="v5") for _ in range(3)))
     assert rig.machine.snapshot("a", "@v5").id == REMOVED_LABELS_MAX + 6
 
@@ -97,7 +96,8 @@ def test_eviction_notice_lists_at_most_three_snapshots(rig):
     assert notice.count("(@v1)") == 3 and "and 2 more" in notice
 
 
-def test_the_snapshot_of_the_newest_import_is_in_no_ring(rig):
+def test_older_imports_count_as_requests_below_the_level_of_origins():
+    rig = Rig(level=SNAPSHOT_ORIGINS - 1)
     rig.apply(CreateSpaceOp("a", policy={"ring": 2}), TakeSnapshotsOp(["a"], kind="import"))
     rig.apply(*(TakeSnapshotsOp(["a"]) for _ in range(5)))
     assert ids(rig) == [6, 5, 1] and rig.machine.snapshot("a", "1").reason == "import"

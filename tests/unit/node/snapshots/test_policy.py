@@ -3,6 +3,7 @@
 import pytest
 from msgspec import UNSET
 
+from lastgood_server.node.log import commands as ops
 from lastgood_server.node.log.commands import (
     CreateSpaceOp,
     PinSnapshotOp,
@@ -152,3 +153,36 @@ def test_only_labelled_snapshots_of_a_prefix_record_it(level, recorded):
     rig = rig_with_baseline(level=level)
     rig.apply(TakeSnapshotsOp(["a"], label="v1"), TakeSnapshotsOp(prefix="a"), TakeSnapshotsOp(prefix="a", label="v2"))
     assert [snapshot.prefix for snapshot in rig.machine.snapshots("a")] == [recorded, UNSET, UNSET, UNSET]
+
+
+WRITE_PATHS = {
+    "small": lambda: ops.Tx("a", [(0, b"x")]),
+    "large": lambda: ops.Tx("a", [(0, b"x" * 40_000)]),
+    "creating": lambda: ops.CreatingTx("a", [(0, b"x")]),
+    "atomic": lambda: ops.JointTx([ops.Tx("a", [(0, b"x")]), ops.Tx("b", [(0, b"x")])], "0a" * 16),
+}
+
+
+@pytest.mark.parametrize("is_packed", [False, True])
+@pytest.mark.parametrize("path", WRITE_PATHS)
+def test_full_baselines_count_versions_from_the_creation_of_a_space(path, is_packed):
+    rig = Rig()
+    rig.apply(ops.CreateSpaceOp("a", policy={"baseline": 1, "lvc_delta": 3}))
+    rig.apply(ops.CreateSpaceOp("b", policy={"lvc_delta": 3}))
+    for _ in range(7):
+        while is_packed and rig.machine.registry.spaces.pack_oldest():
+            pass
+        rig.apply(WRITE_PATHS[path]())
+    taken = [(info.kind, info.reason, info.lvc) for info in rig.machine.snapshots("a", limit=10)]
+    assert taken == [("full", "lvc_delta", 6), ("full", "lvc_delta", 3)]
+    assert rig.machine.snapshots("b", limit=10) == []
+    assert not rig.machine.space("a").policy.conditional
+
+
+def test_full_baselines_follow_the_dirty_ratio_and_leave_small_changes_incremental():
+    rig = Rig()
+    rig.apply(ops.CreateSpaceOp("a", policy={"baseline": 1}))
+    rig.apply(ops.Tx("a", [(0, b"x" * 200 * 4096)]), ops.Tx("a", [(0, b"y" * 29 * 4096)]), ops.TakeSnapshotsOp(["a"]))
+    rig.apply(ops.Tx("a", [(100 * 4096, b"y")]))
+    taken = [(info.kind, info.reason) for info in reversed(rig.machine.snapshots("a", limit=10))]
+    assert taken == [("full", "dirty_ratio"), ("incremental", "requested"), ("full", "dirty_ratio")]

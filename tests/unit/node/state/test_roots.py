@@ -6,6 +6,7 @@ import pytest
 
 from lastgood_server.node.log.commands import CreateSpaceOp, TakeSnapshotsOp, Tx
 from lastgood_server.node.log.results import SnapshotInfo
+from lastgood_server.node.state import roots
 from lastgood_server.node.state.roots import INLINE_PAGES_MAX, INLINE_ROOTS_MAX, Task
 from tests.unit.node.rig import Rig
 
@@ -82,3 +83,15 @@ def test_small_snapshots_are_hashed_only_on_request(rig: Rig, later: list[Task])
     assert told == []
     work(rig, later)
     assert told == [rig.machine.root_of(1, done.snapshots[0].id)]
+
+
+def test_node_that_is_behind_verifies_only_the_newest_automatic_snapshot(rig, later, monkeypatch) -> None:
+    verified = []
+    monkeypatch.setattr(roots, "_find_corrupt_pages", lambda heap, snapshot, slots: verified.append(snapshot) or ())
+    rig.apply(*(CreateSpaceOp(name, policy={"baseline": 1, "lvc_delta": 1, "ring": 8}) for name in "ab"))
+    rig.apply(TakeSnapshotsOp(["a"], kind="full"))
+    rig.apply(*(Tx(name, [(0, memoryview(b"x"))]) for name in "aaab"))
+    skipped_roots = ask(rig, [rig.machine.snapshot("a", "2")])
+    work(rig, later)
+    assert [(snapshot.facts.space, snapshot.id) for snapshot in verified] == [("a", 1), ("a", 4), ("b", 1)]
+    assert len(skipped_roots) == 1

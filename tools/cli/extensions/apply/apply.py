@@ -261,7 +261,7 @@ def _declared_settings(space: DesiredSpace) -> Iterator[tuple[str, Any]]:
         return
     for field in lastgood.Policy.__struct_fields__:
         value = getattr(space.policy, field)
-        value_if_omitted = UNSET if field == "ttl_s" else None  # a TTL of null means "never expires"
+        value_if_omitted = UNSET if field in ("ttl_s", "baseline") else None  # a TTL of null means "never expires"
         if value is not value_if_omitted:
             yield f"policy.{field}", value
 
