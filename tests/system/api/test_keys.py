@@ -65,7 +65,6 @@ async def test_blocking_query_times_out_normally_and_survives_a_failover(running
             running.wait_ready()
 
 
-@pytest.mark.promise(of="features")
 async def test_keys_roll_back_to_a_time(running: LocalCluster) -> None:
     async with lastgood.connect(running.endpoints) as store:
         before = datetime.now(UTC)
@@ -103,7 +102,6 @@ async def test_keys_survive_a_restart_of_all_nodes(running: LocalCluster, tmp_pa
         assert await store.kv.put("r/8", b"x", cas=before.entries[7].modify_index + 1) is False
 
 
-@pytest.mark.promise(of="features")
 def test_undo_of_a_rollback_preserves_later_changes_to_other_keys(running: LocalCluster, tmp_path: Path) -> None:
     user = User(running, tmp_path)
     with lastgood.sync.connect(running.endpoints) as store:

@@ -78,7 +78,6 @@ def test_send_can_select_an_earlier_moment(user: User) -> None:
         assert [space.name for space in store.spaces(".")] == []
 
 
-@pytest.mark.promise(of="features")
 def test_full_and_incremental_streams_reproduce_the_space(user: User) -> None:
     content = fill(user.endpoints, "a", 3)
     user.run("send", "a@one", "one.lgs")

@@ -16,7 +16,7 @@ from lastgood_server.tools.local import LocalCluster
 from tests.unit.sdk.arena.linked import PAGES, made
 from tests.unit.sdk.fake_cluster import PAGE
 
-pytestmark = [pytest.mark.cluster, pytest.mark.promise(of="features")]
+pytestmark = pytest.mark.cluster
 NAMES = (f"arena-{number}" for number in itertools.count(1))
 MIB = 1 << 20
 Open = Callable[[], Awaitable[lastgood.Space]]

@@ -209,7 +209,6 @@ def unread() -> list[Path]:
     return reading_order()
 
 
-@pytest.mark.promise(of="features")
 @pytest.mark.parametrize("page", slow_after(1, reading_order()), ids=lambda page: str(page.relative_to(ROOT)))
 async def test_examples_run_in_reading_order(
     page: Path,

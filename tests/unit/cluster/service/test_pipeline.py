@@ -314,6 +314,16 @@ async def test_atomic_save_ends_all_of_its_own_pauses_and_no_others() -> None:
     assert submitted == ["first", "game", "second"]
 
 
+async def test_timer_of_a_finished_pause_does_not_end_the_next_pause() -> None:
+    pauses = Pauses(print)
+    pauses.begin("room", "first", 0)
+    pauses.release("room", "first")
+    pauses.begin("room", "second", 600)
+    await asyncio.sleep(0.001)  # Timers fire in order, so that of the first pause would have fired by now.
+    assert list(pauses.by_space) == ["room"]
+    pauses.end_all()
+
+
 async def test_pause_ends_on_its_transaction_timeout_limit_or_loss_of_leadership() -> None:
     pipeline, consensus, _, ticks = make(in_flight=99)
     replies: list[Any] = []
