@@ -12,7 +12,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 from lastgood import testing
-from tests.waiting import PATIENT
+from tests.waiting import PATIENT_ENVIRON
 
 pytest_plugins = ["tests.tiers", "tests.workers"]
 
@@ -36,7 +36,7 @@ settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "same"))
 def lastgood_cluster(tmp_path_factory):
     """The SDK's fixture, with long election timeouts and for one file only, because idle nodes use CPU time."""
     with ExitStack() as stack:
-        with patch.dict(os.environ, {f"LASTGOOD_{name.upper()}": str(value) for name, value in PATIENT.items()}):
+        with patch.dict(os.environ, PATIENT_ENVIRON):
             cluster = stack.enter_context(contextmanager(unwrap(testing.lastgood_cluster))(tmp_path_factory))
         yield cluster
 

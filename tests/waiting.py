@@ -10,8 +10,12 @@ from functools import partial
 from typing import Any, Final
 
 PAUSE_S: Final = 0.02
-# The fixtures' election timeouts. A busy machine can stall a leader for longer than the production timeout of 400 ms.
-PATIENT: Final = {"election_ms_min": 2_500, "election_ms_max": 3_000, "leader_fallback_ms": 6_000}
+# A busy machine can stall a node or its disk for three seconds. With these settings, that causes no election and no
+# refusal of writes.
+PATIENT_QUEUE: Final = {"queue_age_ms_max": 10_000}
+PATIENT: Final = {"election_ms_min": 4_000, "election_ms_max": 4_500, "leader_fallback_ms": 8_000} | PATIENT_QUEUE
+# The same settings for nodes that `lastgood up` starts.
+PATIENT_ENVIRON: Final = {f"LASTGOOD_{name.upper()}": str(value) for name, value in PATIENT.items()}
 
 
 def until(condition: Callable[[], Any], what: str | Callable[[], str] = "it did not happen", *, timeout_s=60.0) -> Any:

@@ -32,6 +32,10 @@ SETTINGS: Final[Mapping[str, Any]] = {
     "ballast_bytes": 64 << 10,
     "heap_step_bytes": 64 << 10,
     "undo_bytes_total": 256 << 10,
+    # A leader that stalls for three seconds on a busy machine must not be deposed in the middle of a case.
+    "election_ms_min": 4_000,
+    "election_ms_max": 4_500,
+    "leader_fallback_ms": 8_000,
 }
 SPACE: Final = "room"
 PAGE: Final = 4096

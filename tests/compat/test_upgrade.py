@@ -144,7 +144,7 @@ def test_manual_names_the_settings_that_a_downgrade_must_remove() -> None:
 @pytest.mark.parametrize("release", releases_since("0.4.0"))  # 0.4.0 has settings to remove
 def test_documented_upgrade_downgrade_and_recovery_preserve_data(release: str, tmp_path: Path) -> None:
     level, to_remove = downgrades()[release]
-    made = LocalCluster.create(tmp_path / "c", env=environ_of(release))
+    made = LocalCluster.create(tmp_path / "c", settings=PATIENT, env=environ_of(release))
     with made.up() as old, today(old) as new:
         written: list[bytes] = []
 

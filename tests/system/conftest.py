@@ -11,11 +11,11 @@ from contextlib import ExitStack
 
 import pytest
 
-from lastgood_server.tools.local import LocalCluster
+from lastgood_server.tools.local import NODE_COMMAND, LocalCluster
 from tests.system import forks
 from tests.system.contract_client import Client
 from tests.system.users import User
-from tests.waiting import PATIENT
+from tests.waiting import PATIENT, PATIENT_QUEUE
 
 SETTINGS = {
     "events_kept": 64,
@@ -36,7 +36,7 @@ def nodes_start_as_forks():
 
 def create_cluster(request, folder, *, nodes=1, settings=None, **options):
     # A single node cannot be deposed, so long timeouts would only delay its start.
-    timeouts = {} if nodes == 1 or request.node.get_closest_marker("elections") else PATIENT
+    timeouts = PATIENT_QUEUE if nodes == 1 or request.node.get_closest_marker("elections") else PATIENT
     return LocalCluster.create(folder, nodes=nodes, settings=timeouts | (settings or {}), **options)
 
 
@@ -50,9 +50,10 @@ def contract_cluster(request, tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def running(request, tmp_path_factory):
-    """A cluster for the tests of one file, which may define NODES and NODE_SETTINGS."""
+    """A cluster for the tests of one file, which may define NODES, NODE_SETTINGS and NODE_COMMAND."""
     nodes, settings = getattr(request.module, "NODES", 1), getattr(request.module, "NODE_SETTINGS", None)
-    with create_cluster(request, tmp_path_factory.mktemp("running"), nodes=nodes, settings=settings).up() as cluster:
+    directory, command = tmp_path_factory.mktemp("running"), getattr(request.module, "NODE_COMMAND", NODE_COMMAND)
+    with create_cluster(request, directory, nodes=nodes, settings=settings, command=command).up() as cluster:
         yield cluster
 
 

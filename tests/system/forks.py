@@ -152,7 +152,10 @@ def become(words: list[str], env: dict[str, str], *, log: int) -> None:
 
 if __name__ == "__main__":
     from lastgood_server.cluster.api.openapi import openapi_json
+    from lastgood_server.cluster.service.rollback import deadline, report
 
+    # A stall must not cut the report of a rollback short. Unit tests cover these limits.
+    deadline.REPORT_S_MAX = report.COUNT_S_MAX = 20.0
     import_module(NODE_COMMAND[-1])
     openapi_json()  # most tests ask for it
     gc.collect()

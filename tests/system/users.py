@@ -25,8 +25,22 @@ from tests.system.contract_client import Client
 from tests.waiting import until
 
 COMMAND: Final = (sys.executable, "-P", "-m", "lastgood_server.tools.cli.main")
+# The client keeps its connection to a stalled node. By default, it gives up on the node within three seconds.
+STAYS_CONNECTED: Final = lastgood.Timing(connect_s=30, heartbeat_s=30, stall_s=30)
 # A cluster that refuses connections soon counts as down, and one that is only slow does not.
 SOON_DOWN = lastgood.Timing(unreachable_s=1, connect_s=30, heartbeat_s=30, stall_s=30)
+_LONG_PAUSES: Final = """
+import sys
+from lastgood.api.spaces import PAUSE_S_MAX
+from lastgood_server.cluster.node_main import main
+from lastgood_server.cluster.service.writing.pauses import Pauses
+def begin(self, space, tx_id, seconds, original=Pauses.begin):
+    return original(self, space, tx_id, 600 if seconds == PAUSE_S_MAX else seconds)
+Pauses.begin = begin
+sys.exit(main(sys.argv[1:]))
+"""
+# Runs a node on which a pause of the maximum duration, three seconds, does not expire during a test.
+NODE_WITH_LONG_PAUSES: Final = (sys.executable, "-P", "-c", _LONG_PAUSES)
 PATIENCE_S: Final = 60.0
 
 

@@ -21,7 +21,7 @@ from lastgood_server.tools.local import LocalCluster, NotReady, _is_free, free_p
 from lastgood_server.tools.localfiles import ClusterFile, LocalNode, last_endpoints, record_last_cluster, write_cluster
 from lastgood_server.tools.probe import why_not_ready
 from tests.system.contract_client import get, get_json
-from tests.waiting import until
+from tests.waiting import PATIENT_ENVIRON, until
 
 pytestmark = pytest.mark.cluster
 
@@ -54,6 +54,12 @@ def state(tmp_path, monkeypatch):
 
 
 @pytest.fixture
+def long_election_timeouts(monkeypatch):
+    for name, value in PATIENT_ENVIRON.items():
+        monkeypatch.setenv(name, value)
+
+
+@pytest.fixture
 def folder(tmp_path, state):
     path = tmp_path / "cluster"
     yield path
@@ -61,7 +67,7 @@ def folder(tmp_path, state):
         LocalCluster(path).stop(grace_s=5)
 
 
-def test_up_and_down_are_idempotent_and_preserve_data(folder):
+def test_up_and_down_are_idempotent_and_preserve_data(folder, long_election_timeouts):
     chosen = ports()
     first = run("up", "--data", folder, "--detach", *chosen)
     assert first.returncode == 0, first.stderr
@@ -162,7 +168,7 @@ def test_foreground_up_exits_after_down(folder):
 
 
 @pytest.mark.slow
-def test_foreground_up_survives_node_restarts(folder):
+def test_foreground_up_survives_node_restarts(folder, long_election_timeouts):
     with foreground(folder, 2) as process:
         process.stdout.readline()
         cluster = LocalCluster(folder)

@@ -17,7 +17,7 @@ from click.testing import CliRunner
 from lastgood_server.chaos.damage.bench import DamageBench
 from lastgood_server.tools.cli.main import cli
 from tests.system.users import make_leader, metric
-from tests.waiting import PATIENT, until
+from tests.waiting import until
 
 pytestmark = pytest.mark.cluster
 NODE = "n2"  # follows: a leader that loses its state first hands over
@@ -27,8 +27,6 @@ NODE = "n2"  # follows: a leader that loses its state first hands over
 def bench(tmp_path_factory: pytest.TempPathFactory) -> Iterator[DamageBench]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("LASTGOOD_SCRUB_BYTES_PER_S", "0")  # only on request: each test decides who finds the damage
-        for name, value in PATIENT.items():  # an unplanned election could make NODE the leader
-            patch.setenv(f"LASTGOOD_{name.upper()}", str(value))
         with closing(DamageBench(tmp_path_factory.mktemp("rot"), seed=5)) as made:
             make_leader(made.store, "n1")
             made.write(30)

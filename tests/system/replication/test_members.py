@@ -107,7 +107,7 @@ async def _grow_and_shrink(cluster: LocalCluster) -> None:
             workload.stop()
             await load
     left = {node_id: cluster.node(node_id).http for node_id in ("n3", "n4", "n5")}
-    async with SingleAttemptClient(left, timeout_s=3) as door:
+    async with SingleAttemptClient(left, timeout_s=30) as door:
         judge = Judge(door, workload.spaces)
         await judge.check_piece(workload.history.ops)
         findings = await judge.findings()

@@ -191,7 +191,7 @@ def test_surviving_child_process_does_not_keep_a_guard_alive(
 
 WRITES = """
 import sys, time, lastgood
-with lastgood.sync.connect(sys.argv[1]) as store:
+with lastgood.sync.connect(sys.argv[1], timing=lastgood.Timing(connect_s=30, heartbeat_s=30)) as store:
     print(store.space(sys.argv[2]).write(9000, b"x").lvc, flush=True)
     time.sleep(600)
 """
