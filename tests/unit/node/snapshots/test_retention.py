@@ -2,6 +2,7 @@
 
 import pytest
 
+from lastgood.api.operation import FLEET_KEYS, FLEET_STEP
 from lastgood_server.node.log import commands as ops
 from lastgood_server.node.log.levels import SNAPSHOT_ORIGINS, THIS_BUILD
 from lastgood_server.node.log.limits import StateLimits
@@ -92,6 +93,16 @@ def test_snapshots_and_guards_do_not_displace_the_undo_of_a_rollback(rig, monkey
         rig.one(ops.TakeSnapshotsOp(prefix="room-", label="later"))
     rig.one(ops.RollbackSpacesOp(f"@{undo}", "room-"))
     assert rig.bytes_of("room-1") == b"saturday"
+
+
+def test_snapshots_do_not_displace_the_empty_undo_of_a_fleet(monkeypatch):
+    monkeypatch.setattr(bulk, "OPERATIONS_MAX", 4)
+    rig = with_spaces()
+    fleet_step = ops.Key(f"{FLEET_STEP}7-1-none", bytes(16))
+    rig.one(ops.TakeSnapshotsOp(prefix=FLEET_KEYS, label="before-rollback-fleet-7", ident=fleet_step))
+    for number in range(10):
+        rig.one(ops.TakeSnapshotsOp(prefix="shop-1", label=f"savepoint-{number}"))
+    assert rig.one(ops.RollbackSpacesOp("@before-rollback-fleet-7")).changed == 0
 
 
 def test_expired_snapshots_do_not_count_against_the_policy(rig):
