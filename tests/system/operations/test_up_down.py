@@ -192,6 +192,7 @@ def test_foreground_up_reports_a_node_that_exits_immediately(folder, capsys):
 def test_ctrl_c_during_a_detached_start_stops_the_nodes(folder, monkeypatch):
     monkeypatch.setenv("LASTGOOD_ELECTION_MS_MIN", "1h")  # so it is never ready
     monkeypatch.setenv("LASTGOOD_ELECTION_MS_MAX", "2h")
+    monkeypatch.setenv("LASTGOOD_LEADER_FALLBACK_MS", "3h")
     with subprocess.Popen(
         command("up", "--detach", "--data", folder, "--nodes", 3, *ports()), stdout=subprocess.PIPE, text=True
     ) as process:

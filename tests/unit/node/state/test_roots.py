@@ -90,8 +90,13 @@ def test_node_that_is_behind_verifies_only_the_newest_automatic_snapshot(rig, la
     monkeypatch.setattr(roots, "_find_corrupt_pages", lambda heap, snapshot, slots: verified.append(snapshot) or ())
     rig.apply(*(CreateSpaceOp(name, policy={"baseline": 1, "lvc_delta": 1, "ring": 8}) for name in "ab"))
     rig.apply(TakeSnapshotsOp(["a"], kind="full"))
-    rig.apply(*(Tx(name, [(0, memoryview(b"x"))]) for name in "aaab"))
-    skipped_roots = ask(rig, [rig.machine.snapshot("a", "2")])
+    later.pop()()  # hashes the first snapshot
+    rig.machine.poll()
+    slow_verification = later.pop()
+    for name in "aaab":
+        rig.apply(Tx(name, [(0, memoryview(b"x"))]))
+        work(rig, later)
+    assert not verified and len(ask(rig, [rig.machine.snapshot("a", "2")])) == 1, "roots do not wait for it"
+    later.append(slow_verification)
     work(rig, later)
     assert [(snapshot.facts.space, snapshot.id) for snapshot in verified] == [("a", 1), ("a", 4), ("b", 1)]
-    assert len(skipped_roots) == 1
