@@ -164,7 +164,7 @@ def start_at_the_previous_level(seed):
         return ops.TakeSnapshotsOp(**log.spaces(), label="v1", pin=log.maybe("default"), ttl_ms=log.maybe(3_000))
 
     frequent = [log.snapshots, log.snapshots, pinned_snapshots, log.open_update, log.end_update, log.rollback_many]
-    log.weights += [sum(log.weights) / 3 * log.rng.random() for _ in frequent]
+    log.weights += [sum(log.weights) * log.rng.uniform(0.1, 0.4) for _ in frequent]
     log.kinds += frequent
     return log
 
