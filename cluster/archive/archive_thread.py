@@ -19,6 +19,7 @@ BACKGROUND_PAUSE_FACTOR: Final = 20
 SHORT_PAUSE_FACTOR: Final = 3  # for work that would otherwise fall behind
 PAUSE_S_MAX: Final = 1.0
 SLICE_S: Final = 0.01  # the CPU time that a long scan may use between pauses
+ERROR_CHARS_MAX: Final = 200
 
 T = TypeVar("T")
 
@@ -29,6 +30,11 @@ def log_time_ms(machine: StateMachine) -> int:
     It falls back to the clock in the state, because an idle cluster writes no entry after a snapshot transfer.
     """
     return machine.wall_ms or machine.registry.clock.newest_ms
+
+
+def describe_error(error: Exception) -> str:
+    """Describes an unexpected error for the status, which members exchange."""
+    return f"{type(error).__name__}: {error}"[:ERROR_CHARS_MAX]
 
 
 class ArchiveThread:
@@ -47,7 +53,7 @@ class ArchiveThread:
     ) -> None:
         self._machine = machine
         self._call_on_loop = call_on_loop
-        self._now = now
+        self.now = now
         self._cpu_time_s = cpu_time_s
         self._pool = threads.pool(1, name="archive")
 
@@ -84,7 +90,7 @@ class ArchiveThread:
     async def read_slices_on_loop(self, start_read: Callable[[], Iterator[Any]]) -> Any:
         """Runs a long read of the node's state on the event loop, pausing regularly for other tasks."""
         await self.wait_until_readable()
-        return await drain_slices(start_read(), self._now, self.wait_until_readable)
+        return await drain_slices(start_read(), self.now, self.wait_until_readable)
 
     def shutdown(self, work: Callable[[], object]) -> None:
         """Runs a final task, and blocks until the thread has exited."""

@@ -190,6 +190,15 @@ groups:
           description: >-
             Run lastgood status to see the current retention and the reason for it. If the archive is full, increase
             archive_bytes or reduce the write volume. See docs/history.md#retention
+      - alert: LastgoodArchiveStalled
+        expr: lastgood_archive_stalled == 1
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "The archive of {{ $labels.instance }} has stopped advancing"
+          description: >-
+            The node does not record new history, so recent changes may be impossible to undo. Run lastgood status to
+            see the reason. See docs/troubleshooting.md#history-is-incomplete
       # A large archive can take hours to copy, so a node that is still receiving history does not count.
       - alert: LastgoodHistoryIncomplete
         expr: lastgood_history_incomplete == 1 unless increase(lastgood_history_received_bytes_total[5m]) > 2 ^ 20

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from itertools import chain, islice
 from typing import Any, Final
 
@@ -43,6 +44,7 @@ class Database:
         if stored_version not in (0, version):
             raise UnknownFormat(f"unsupported file format {stored_version}, expected {version}")
         self.is_new = not stored_version
+        self.recorded_bytes = 0  # the growth through new history since the file was opened; see `counting_growth`
         if not stored_version:
             connection.executescript(f"BEGIN;{tables}PRAGMA user_version={version};COMMIT")
 
@@ -91,6 +93,14 @@ class Database:
         """Returns the bytes in use and the size of the file. `release_free_pages` can free the difference."""
         pages, free_pages = self.execute("SELECT * FROM pragma_page_count, pragma_freelist_count").fetchone()
         return int(pages - free_pages) * PAGE_BYTES, int(pages) * PAGE_BYTES
+
+    @contextmanager
+    def counting_growth(self) -> Iterator[None]:
+        """Encloses a write of new history, as opposed to thinning or copying, and adds its size to `recorded_bytes`."""
+        bytes_before, _ = self.sizes()
+        yield
+        bytes_after, _ = self.sizes()
+        self.recorded_bytes += bytes_after - bytes_before
 
     def release_free_pages(self) -> None:
         """Shrinks the file by some of its unused pages."""

@@ -69,6 +69,13 @@ class ArchiveFile(Generic[D]):
         self._path = f"{directory}/{name}"
         self._damaged_directory = f"{directory}/{DAMAGED_DIRECTORY}"
         self._connection: sqlite3.Connection | None = None
+        self._earlier_recorded_bytes = 0  # before the file was last opened
+
+    @property
+    def recorded_bytes(self) -> int:
+        """The size of the new history that this process has written to the file."""
+        opened = self.opened
+        return self._earlier_recorded_bytes + (0 if opened is None else opened.recorded_bytes)
 
     def open(self) -> None:
         if self.opened is None:
@@ -103,6 +110,7 @@ class ArchiveFile(Generic[D]):
     def _disconnect(self) -> None:
         connection = self._connection
         self._connection = None
+        self._earlier_recorded_bytes = self.recorded_bytes
         self.opened = None
         if connection is not None:
             with suppress(sqlite3.Error):

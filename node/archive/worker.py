@@ -103,6 +103,7 @@ class Archive:
         self.detail_retention_ms = TIER_RETENTION_MS[0]  # the age at which extra detail expires
         self._extra_detail_bytes = 0
         self._extra_measured_ms = 0
+        self.used_bytes = 0  # in both files, as last measured; unlike `nbytes`, it excludes free pages
         self._changes_bytes = 0  # the bytes in use in the changes file, as last measured
         self._thinning_backlog_bytes = 0  # how much must be thinned to make up for that file's growth
         self._batch_file: ThinnableFile | None = None  # the file of the batch that `next_batch` returned last
@@ -133,6 +134,10 @@ class Archive:
         return self.changes.nbytes + self.samples.nbytes
 
     @property
+    def recorded_bytes(self) -> int:
+        return self.changes.recorded_bytes + self.samples.recorded_bytes
+
+    @property
     def must_thin_first(self) -> bool:
         """Whether thinning must continue before more changes are written, to limit the size of the files."""
         return self._thinning_backlog_bytes > 0 and self.nbytes > self.disk_budget.nbytes
@@ -161,7 +166,8 @@ class Archive:
         if self._changes_bytes:  # new bytes may have to be thinned once in each tier
             self._thinning_backlog_bytes += len(TIERS) * max(0, used_bytes - self._changes_bytes)
         self._changes_bytes = used_bytes
-        _, self.samples.nbytes = self.samples.do(Database.sizes, (0, 0))
+        sample_bytes, self.samples.nbytes = self.samples.do(Database.sizes, (0, 0))
+        self.used_bytes = used_bytes + sample_bytes
         if self.samples.opened is not None:
             self.samples.opened.budget = budget
             self.samples.opened.changes_file_bytes = used_bytes
@@ -200,7 +206,8 @@ class Archive:
 
         def record(samples: SamplesDatabase) -> list[Gap]:
             samples.exact_bytes_max = exact_bytes_max
-            samples.record([pair if pair.older is not None else with_previous_end(samples, pair) for pair in pairs])
+            with samples.counting_growth():
+                samples.record([pair if pair.older is not None else with_previous_end(samples, pair) for pair in pairs])
             gaps = samples.gaps
             samples.gaps = []
             return gaps

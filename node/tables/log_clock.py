@@ -107,6 +107,11 @@ class LogClock:
         return self._wall_times[0] if self._wall_times else FAR_FUTURE
 
     @property
+    def origin_ms(self) -> int:
+        """The time at which the clock's rows began, or 0 if the first rows have been evicted."""
+        return self._wall_times[0] if self._wall_times and not self._first_chunk else 0
+
+    @property
     def newest_ms(self) -> int:
         """The time of the newest entry, even if that was applied before the state was loaded; 0 if it is unknown."""
         return self.wall_ms or (self._wall_times[-1] if self._wall_times else 0)

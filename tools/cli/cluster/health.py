@@ -63,6 +63,11 @@ def verdict(cluster: lastgood.ClusterStatus, *, has_warnings: bool) -> str:
     return f"Needs attention: {readiness}, but see the warnings below." if has_warnings else f"Healthy: {readiness}."
 
 
+def is_healthy(cluster: lastgood.ClusterStatus) -> bool:
+    """Returns whether the verdict is "Healthy", provided that there are no warnings."""
+    return cluster.leader is not None and not _describe_problems(cluster)
+
+
 def _has_quorum(cluster: lastgood.ClusterStatus, *excluded_states: str) -> bool:
     voters = [node for node in cluster.nodes if node.role != "learner"]
     return 2 * sum(node_state(node) not in excluded_states for node in voters) > len(voters)

@@ -33,6 +33,13 @@ def incomplete_history_text(node: lastgood.NodeStatus) -> str | None:
     return reason and f"{node.id}: history is incomplete: {reason}"
 
 
+def stalled_archive_text(node: lastgood.NodeStatus) -> str | None:
+    """Describes a node whose archive has stopped advancing. cluster/ui/cluster.js uses the same words."""
+    if node.history is None or node.history.stalled is None:
+        return None
+    return f"{node.id}: the archive has stopped advancing: {node.history.stalled}"
+
+
 class CopyProgress:
     """Decides from successive status reports whether a copy is worth waiting for."""
 

@@ -361,6 +361,19 @@ def test_status_shows_history_retention(run: Run, cluster: FakeCluster) -> None:
     ]
 
 
+def test_status_check_fails_unless_the_cluster_is_healthy(run: Run, cluster: FakeCluster) -> None:
+    checked = run("status", "--check")
+    assert (checked.code, checked.text) == (0, run("status").text)
+    cluster.node_facts["n1"] = {"history": {"state": "complete", "stalled": "OSError: no such device"}}
+    warning = "n1: the archive has stopped advancing: OSError: no such device"
+    assert warning in run("status").text
+    checked = run("status", "--check")
+    assert checked.code == 1 and warning in checked.err
+    cluster.node_facts["n1"] = {"state": "repairing"}
+    assert run("status", "--check", "--json").code == 1
+    assert run("status").code == 0
+
+
 def test_status_warns_about_disk_space_and_clock_skew(run: Run, cluster: FakeCluster) -> None:
     full = {"path": "/data", "free_bytes": 1 << 20, "total_bytes": 1 << 30, "needed_bytes": 1 << 26, "full": True}
     cluster.node_facts["n1"] = {"disk": full, "clock_ahead_s": 3600.0, "safe_to_restart": False}
