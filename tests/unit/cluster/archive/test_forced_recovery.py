@@ -56,3 +56,38 @@ async def test_changes_that_cannot_be_rebuilt_are_refused_instead_of_replaced_by
     await recover_while_clients_save(world, 300, later_writes=2)
     is_readable = [await world.check("room", at_ms + STEP_MS // 2) for at_ms, _ in world.was["room"][2:]]
     assert is_readable == [False, False, False, True, True]
+
+
+@pytest.mark.promise(of="history")
+@pytest.mark.parametrize("recoveries", [1, 2])
+@pytest.mark.parametrize("afterwards", ["idle", "saved", "saved during a gap", "recovered again"])
+async def test_member_that_joins_after_a_recovery_reads_every_earlier_moment(cluster_of, recoveries, afterwards):
+    members = cluster_of({"small": 300, "room": 20_000, "world": 400_000}, count=2)
+    _, member = members.all
+    await members.play(2)
+    await members.wait(60)
+    moments = {
+        name: [(version.at_ms + 50, version.digest) for version in versions[2:]]
+        + [(members.wall_ms - 10_000, versions[-1].digest)]
+        for name, versions in members.versions.items()
+    }
+    members.apply(*(RefoundOp(f"recovered-{number}", f"key-{number}") for number in range(recoveries)))
+    await members.wait(10)
+    await member.replace()
+    assert await members.fill() == ["complete", "complete"]
+    if afterwards == "saved":
+        await members.play(1)
+    elif afterwards == "saved during a gap":
+        await member.stop()
+        await members.play(1)
+        member.return_by_transfer()
+    elif afterwards == "recovered again":
+        members.apply(RefoundOp("recovered-again", "key"))
+    await members.wait(60)
+    assert await members.fill() == ["complete", "complete"]
+    for reader in members.all:
+        for name, expected_states in moments.items():
+            for at_ms, expected in expected_states:
+                state = await reader.at(name, at_ms)
+                assert not isinstance(state, Refusal), (reader.id, state)
+                assert digest(state) == expected, (reader.id, name, at_ms)
