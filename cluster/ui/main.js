@@ -9,6 +9,7 @@ import { Cluster, clusterHealth, consoleUrl, otherNodes, useCluster } from "./cl
 import { Activity } from "./activity.js";
 import { Keys } from "./keys.js";
 import { Routes } from "./routes.js";
+import { Snapshots } from "./snapshots.js";
 import { Space } from "./space.js";
 import { Spaces } from "./spaces.js";
 import { Transfers } from "./transfers.js";
@@ -21,6 +22,7 @@ import { filterOpen, UpdateRow, Updates, useUpdates } from "./updates.js";
 const VIEWS = [
   { path: "happened", title: "What happened", component: Activity },
   { path: "spaces", title: "Spaces", component: Spaces, detailComponent: Space },
+  { path: "snapshots", title: "Snapshots", component: Snapshots },
   { path: "routes", title: "Routes", component: Routes },
   { path: "updates", title: "Updates", component: Updates },
   { path: "keys", title: "Keys", component: Keys },
