@@ -199,3 +199,9 @@ class StateAtIndex(NamedTuple):
     def pinned_if_small(self) -> PinnedVersion | None:
         """The state, if it is retained and no larger than STATE_BYTES_MAX."""
         return self.pinned if self.pinned and self.pinned.size <= STATE_BYTES_MAX else None
+
+
+class InHistory(NamedTuple):
+    """Stands for a state that has to be read from the undo log or the archive, which may involve other members."""
+
+    at_ms: int

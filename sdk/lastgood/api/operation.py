@@ -89,6 +89,8 @@ ServiceName = Annotated[str, Meta(pattern=f"^(?:{_NAME}|{_RECEIVING_SPACE_NAME})
 Holder = Annotated[str, Meta(pattern=HOLDER_PATTERN)]
 SnapshotRef = Annotated[str, Meta(pattern=f"^(?:{_SNAPSHOT_REFERENCE}){END}")]
 SnapshotOrLive = Annotated[str, Meta(pattern=f"^(?:live|{_SNAPSHOT_REFERENCE}){END}")]
+LATEST: Final = "latest"  # the newest snapshot of a space that is not temporary
+SnapshotOrLatest = Annotated[str, Meta(pattern=f"^(?:{LATEST}|{_SNAPSHOT_REFERENCE}){END}")]
 IdempotencyKey = Annotated[str, Meta(pattern=r"^[\x21-\x7e]{1,128}" + END)]
 MemberId = Annotated[str, Meta(pattern=r"^[A-Za-z0-9][A-Za-z0-9._-]{0,63}" + END)]
 Address = Annotated[str, Meta(pattern=f"^{_HOST}:[0-9]{{1,5}}{END}")]

@@ -12,6 +12,7 @@ import lastgood.sync
 from lastgood_server.tools.cli.main import cli
 
 pytestmark = pytest.mark.cluster
+NODES = 3
 
 
 @pytest.fixture
@@ -88,5 +89,99 @@ def test_commands_list_snapshots_and_show_counters(contract_cluster, store, pref
     assert labels(f"--prefix {prefix} --limit 3") == ["v2", "v1", "v2"]
     assert labels(f"--prefix {prefix} --label @v1") == ["v1", "v1"]
     assert labels(f"{prefix}a --kind full") == ["v1"]
-    assert run("snapshot list").exit_code == 2
+    all_rows = json.loads(run("snapshot list --json").stdout)
+    assert [row["label"] for row in all_rows if row["space"].startswith(prefix)] == ["v2", "v1", "v2", "v1"]
     assert "1 of 65 incremental snapshots" in run(f"space show {prefix}a").stdout
+
+
+def test_every_node_returns_the_state_of_a_snapshot_by_number_label_and_latest(api, store, prefix):
+    path = f"/v1/spaces/{prefix}/snapshots"
+    store.put(prefix, {"gold": 1})
+    assert "has no snapshots" in api.ask("GET", f"{path}/latest").body["detail"]
+    store.space(prefix).snapshot("latest")
+    store.put(prefix, {"gold": 2})
+    store.space(prefix).snapshot("friday")
+    store.put(prefix, {"gold": 3})
+    assert api.good("POST", path, {"kind": "temporary", "ttl_s": 600})["id"] == 3
+    for node in ("n1", "n2", "n3"):
+        states = [api.good("GET", f"{path}/{ref}/state", node=node) for ref in ("1", "@latest", "@friday", "latest")]
+        assert states == [{"gold": 1}, {"gold": 1}, {"gold": 2}, {"gold": 2}]
+        assert api.good("GET", f"{path}/latest", node=node) == api.good("GET", f"{path}/2")
+    field = api.ask("GET", f"{path}/latest/state?path=/gold")
+    assert field.body == 2
+    assert api.ask("GET", f"{path}/2/state", If_None_Match=field.headers["etag"]).status == 304
+    assert api.ask("GET", f"{path}/4/state").status == 404
+    assert "or latest" in api.ask("GET", f"{path}/friday/state").body["detail"]
+
+
+def test_latest_is_special_only_in_two_get_paths(api, store, prefix):
+    store.put(prefix, {"gold": 1})
+    room = store.space(prefix)
+    labelled = room.snapshot("latest")
+    room.snapshot()
+    for method, suffix in (("DELETE", ""), ("POST", "/pin"), ("POST", "/unpin"), ("GET", "/data")):
+        assert api.ask(method, f"/v1/spaces/{prefix}/snapshots/latest{suffix}").status == 400
+    assert api.ask("POST", f"/v1/spaces/{prefix}/rollback", {"to": "latest"}).status == 400
+    assert room.get_snapshot("latest").id == labelled.id
+
+
+@pytest.mark.parametrize("count", [3, pytest.param(1_100, marks=pytest.mark.slow)])
+def test_label_is_unpinned_and_deleted_under_a_prefix(api, store, user, prefix, count):
+    names = [f"{prefix}room-{number:04}" for number in range(count)]
+    for batch in (names[:500], [*names[500:], f"{prefix}shop"]):
+        saves = [{"space": name, "state": 1, "create": True} for name in batch]
+        api.good("POST", "/v1/states", {"atomic": False, "saves": saves})
+    store.snapshot_many(prefix=prefix, label="monday")
+    store.snapshot_many(prefix=prefix, label="friday", pin=True)
+    audited = store.space(names[1]).pin("friday", "audit")
+    selection = ("--prefix", f"{prefix}room-", "--label", "@friday")
+    protected = [{"space": names[1], "id": audited.id, "reason": "it is pinned by audit"}]
+    assert api.good("GET", f"/v1/spaces/{names[-1]}/snapshots/latest")["label"] == "friday"
+
+    def pins():
+        return [snapshot.pins for snapshot in store.snapshots(prefix, label="friday")]
+
+    original_pins = pins()
+    refused = user.json("snapshot", "delete", *selection, code=1)
+    assert (refused["changed"], len(refused["protected"])) == (0, count)
+    preview = user.json("snapshot", "unpin", *selection, "--dry-run")
+    assert preview == {"dry_run": True, "matched": count, "changed": count, "protected": protected}
+    assert pins() == original_pins
+    assert user.json("snapshot", "unpin", *selection) == preview | {"dry_run": False}
+    preview = user.json("snapshot", "delete", *selection, "--dry-run", code=1)
+    assert (preview["changed"], preview["protected"], len(pins())) == (count - 1, protected, count + 1)
+    assert user.json("snapshot", "delete", *selection, code=1) == preview | {"dry_run": False}
+    assert pins() == [["audit"], ["default"]]
+    assert user.run("snapshot", "unpin", *selection, "--holder", "audit") == "unpinned 1 of 1 snapshot\n"
+    assert user.run("snapshot", "delete", *selection) == "deleted 1 of 1 snapshot\n"
+    assert "has a snapshot '@friday'" in user.run("snapshot", "delete", *selection, code=1)
+    assert len(list(store.snapshots(prefix, label="monday"))) == count + 1
+
+
+def test_dry_run_of_one_deletion_reports_an_open_update(api, store, user, prefix):
+    store.put(prefix, 1)
+    store.space(prefix).snapshot()
+    api.good("POST", f"/v1/spaces/{prefix}/updates", {"label": "v2", "deadline_s": 600})
+    assert user.run("snapshot", "delete", prefix, 1, "--dry-run") == "would delete 1 of 1 snapshot\n"
+    assert "an open update needs it" in user.run("snapshot", "delete", prefix, 2, "--dry-run", code=1)
+    assert len(list(store.snapshots(prefix))) == 2
+
+
+@pytest.mark.parametrize("command", ["delete", "unpin"])
+@pytest.mark.parametrize("arguments", ["", "--prefix room-", "--label good", "room 1 --prefix room- --label good"])
+def test_removal_needs_one_snapshot_or_both_a_prefix_and_a_label(user, command, arguments):
+    assert "both --prefix and --label" in user.run("snapshot", command, *arguments.split(), code=2)
+
+
+def test_removal_spares_a_room_that_was_recreated_after_the_listing(store, user, prefix, monkeypatch):
+    store.space(prefix, create=True).snapshot("old")
+    listed = list(store.snapshots(prefix))
+    store.space(prefix).delete()
+    kept = store.space(prefix, create=True).snapshot("new")
+
+    async def outdated_listing(*_arguments, **_filters):
+        yield listed[0]
+
+    monkeypatch.setattr(lastgood.Store, "snapshots", outdated_listing)
+    assert user.json("snapshot", "delete", "--prefix", prefix, "--label", "old")["changed"] == 0
+    assert store.space(prefix).get_snapshot(listed[0].id) == kept

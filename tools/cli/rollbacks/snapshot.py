@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import Any, get_args
 
 import click
 from msgspec import UNSET
+from msgspec.structs import asdict
 
 import lastgood
 from lastgood.requests import SnapshotKind
 from lastgood_server.tools.cli.argument_types import AGE, LABEL, SNAPSHOT, SPACE, SPACE_AT, Integer, compared_moments
-from lastgood_server.tools.cli.client import Client, client_options, limit_items
-from lastgood_server.tools.cli.output import Output, format_count, size_text, warn
+from lastgood_server.tools.cli.client import Client, client_options, combine_options, limit_items
+from lastgood_server.tools.cli.output import Output, format_count, shell_quote, size_text, warn
+from lastgood_server.tools.cli.rollbacks.snapshot_removal import Labelled, Selection, delete_many, unpin_many
 from lastgood_server.tools.cli.rollbacks.update import warn_of_open_updates
 
 
@@ -68,6 +71,11 @@ def create(
         # A `Cut` describes the snapshots of several spaces at the same moment.
         if isinstance(response, lastgood.Cut) and response.spaces is not UNSET:
             client.out.say(f"took snapshots of {response.spaces} spaces")
+            if client.out.terminal:  # the response does not describe them, because there are too many
+                filters = {"--prefix": prefix, "--label": label}
+                arguments = "".join(f" {name} {shell_quote(value)}" for name, value in filters.items() if value)
+                client.out.say("to see their kinds, reasons and changed pages, run:")
+                client.out.say(f"  lastgood snapshot list{arguments}")
         elif client.out.terminal:
             client.out.paragraph(_summary(response.snapshots if isinstance(response, lastgood.Cut) else [response]))
         elif isinstance(response, lastgood.Cut):
@@ -98,12 +106,10 @@ def list_(
 ) -> None:
     """List the snapshots of a space, or of several spaces, newest first.
 
-    Without SPACE or --prefix, --label and --kind search all spaces.
+    Without SPACE or --prefix, the snapshots of all spaces are listed.
     """
     if space is not None and prefix is not None:
         raise click.UsageError("specify either a space name or --prefix")
-    if space is None and prefix is None and not label and kind is None:
-        raise click.UsageError("specify a space name, --prefix, --label or --kind")
     fetch_limit = None if limit is None else limit + 1  # an extra snapshot shows that the list is truncated
     label = label and label.removeprefix("@")
 
@@ -167,14 +173,33 @@ def pin(client: Client, space_at: tuple[str, str | None], ref: str | None, holde
     client.out.line(snapshot, f"snapshot {snapshot.id} is pinned {attribution}")
 
 
-@snapshot.command("unpin", epilog="\b\nExample:\n  lastgood snapshot unpin room-17 @v2.3.0 --holder release-notes")
-@click.argument("space_at", metavar="SPACE", type=SPACE_AT)
-@click.argument("ref", metavar="ID|@LABEL", type=SNAPSHOT, required=False)
+_removal_options = combine_options(
+    click.argument("space_at", metavar="[SPACE]", type=SPACE_AT, required=False),
+    click.argument("ref", metavar="[ID|@LABEL]", type=SNAPSHOT, required=False),
+    click.option("--prefix", default=None, help="With --label: select the spaces with this prefix."),
+    click.option("--label", default=None, help="With --prefix: select all snapshots with this label."),
+    click.option("--dry-run", is_flag=True, help="Show what would change, without changing anything."),
+)
+
+
+@snapshot.command(
+    "unpin",
+    epilog="\b\nExample:\n  lastgood snapshot unpin room-17 @v2.3.0 --holder release-notes\n  "
+    "lastgood snapshot unpin --prefix room- --label friday",
+)
+@_removal_options
 @click.option("--holder", default="default", show_default=True, help="Name of the pin; each holder removes its own.")
 @client_options
-def unpin(client: Client, space_at: tuple[str, str | None], ref: str | None, holder: str) -> None:
-    """Remove a pin."""
-    space, ref = _select_snapshot(space_at, ref)
+def unpin(client: Client, holder: str, dry_run: bool, **selection: Any) -> None:
+    """Remove a pin from a snapshot, or from all snapshots with a label under a prefix.
+
+    With --prefix or --dry-run, snapshots that other holders still pin are reported.
+    """
+    selected = _select_for_removal(**selection)
+    if dry_run or isinstance(selected, Labelled):
+        unpin_many(client, selected, holder, dry_run=dry_run)
+        return
+    space, ref = selected
 
     async def remove_pin(handle: lastgood.Space) -> tuple[bool, lastgood.Snapshot]:
         snapshot_before = await handle.get_snapshot(ref)
@@ -187,13 +212,23 @@ def unpin(client: Client, space_at: tuple[str, str | None], ref: str | None, hol
     client.out.line(snapshot, f"snapshot {snapshot.id} {pin_status}")
 
 
-@snapshot.command("delete", epilog="\b\nExample:\n  lastgood snapshot delete room-17 12")
-@click.argument("space_at", metavar="SPACE", type=SPACE_AT)
-@click.argument("ref", metavar="ID|@LABEL", type=SNAPSHOT, required=False)
+@snapshot.command(
+    "delete",
+    epilog="\b\nExample:\n  lastgood snapshot delete room-17 12\n  "
+    "lastgood snapshot delete --prefix room- --label friday --dry-run",
+)
+@_removal_options
 @client_options
-def delete(client: Client, space_at: tuple[str, str | None], ref: str | None) -> None:
-    """Delete a snapshot."""
-    space, ref = _select_snapshot(space_at, ref)
+def delete(client: Client, dry_run: bool, **selection: Any) -> None:
+    """Delete a snapshot, or all snapshots with a label under a prefix.
+
+    Snapshots that are pinned or that an open update needs are kept and reported, and the exit status is then 1.
+    """
+    selected = _select_for_removal(**selection)
+    if dry_run or isinstance(selected, Labelled):
+        delete_many(client, selected, dry_run=dry_run)
+        return
+    space, ref = selected
 
     async def delete_snapshot(handle: lastgood.Space) -> str:
         deleted_snapshot = await handle.get_snapshot(ref)
@@ -214,18 +249,28 @@ def _select_snapshot(space_at: tuple[str, str | None], ref: str | None) -> tuple
     return space, str(SNAPSHOT.convert(inline_ref or ref, None, None))
 
 
+def _select_for_removal(
+    space_at: tuple[str, str | None] | None, ref: str | None, prefix: str | None, label: str | None
+) -> Selection:
+    """Returns one snapshot, or a prefix with a label. Raises UsageError."""
+    if space_at is not None and prefix is None and label is None:
+        return _select_snapshot(space_at, ref)
+    if space_at is not None or prefix is None or label is None:
+        raise click.UsageError("specify either a space and a snapshot, or both --prefix and --label")
+    return Labelled(prefix, str(LABEL.convert(label.removeprefix("@"), None, None)))
+
+
 def _summary(snapshots: list[lastgood.Snapshot]) -> str:
     label = f" (@{snapshots[0].label})" if snapshots and snapshots[0].label else ""
-    if len(snapshots) != 1:
-        return f"took snapshots of {format_count(len(snapshots), 'space')}{label}"
-    snapshot = snapshots[0]
-    pages = (
-        format_count(snapshot.pages, "page")
-        if snapshot.kind == "full"
-        else format_count(snapshot.dirty_pages, "dirty page")
-    )
-    pin_note = ", pinned" if snapshot.pins else ""
-    return f"snapshot {snapshot.id} of {snapshot.space}{label}: {snapshot.kind}, {pages}{pin_note}"
+    pin_note = ", pinned" if snapshots and snapshots[0].pins else ""
+    changed_pages = format_count(sum(snapshot.dirty_pages for snapshot in snapshots), "changed page")
+    if len(snapshots) == 1:
+        (snapshot,) = snapshots
+        description = f"{_kind_and_reason(snapshot)}, {changed_pages} of {snapshot.pages:,}{pin_note}"
+        return f"snapshot {snapshot.id} of {snapshot.space}{label}: {description}"
+    counts = Counter(map(_kind_and_reason, snapshots))
+    descriptions = [*(f"{count:,} {kind}" for kind, count in counts.most_common()), changed_pages]
+    return f"took snapshots of {format_count(len(snapshots), 'space')}{label}: {', '.join(descriptions)}{pin_note}"
 
 
 def _print_snapshot(out: Output, snapshot: lastgood.Snapshot) -> None:
@@ -240,10 +285,18 @@ def _print_snapshot(out: Output, snapshot: lastgood.Snapshot) -> None:
 
 def _print_table(out: Output, snapshots: list[lastgood.Snapshot], *, with_space: bool) -> None:
     columns = "id label kind reason lvc size dirty=dirty_pages created pins"
+    rows: list[Any] = snapshots
     if out.terminal:
-        columns = "id label kind lvc size created"
+        # In one column, the kind and the reason can wrap, so the table still fits with long names and labels.
+        rows = [asdict(snapshot) | {"kind": _kind_and_reason(snapshot)} for snapshot in snapshots]
+        columns = "id label kind_(reason)=kind changed_pages=dirty_pages created"
         if any(snapshot.pins for snapshot in snapshots):
             columns += " pins"
     if with_space:
         columns = f"space {columns}"
-    out.show(snapshots, columns, size=size_text, pins=lambda holders: ",".join(holders) or None)
+    separator = ", " if out.terminal else ","
+    out.show(rows, columns, size=size_text, pins=lambda holders: separator.join(holders) or None)
+
+
+def _kind_and_reason(snapshot: lastgood.Snapshot) -> str:
+    return f"{snapshot.kind} ({snapshot.reason})"
