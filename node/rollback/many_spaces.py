@@ -344,7 +344,8 @@ class BulkRollbacks:
                 yield None
         covers_prefix = prefix is not None and self.registry.count(prefix) == len(snapshots)
         uids = () if covers_prefix else tuple(sorted(space.uid for space, _ in snapshots))
-        return self.catalogue.add_bulk_snapshot(prefix or "", snapshots, reason="rollback", uids=uids)
+        is_lazy = not snapshots  # without any uids, it covers the whole prefix
+        return self.catalogue.add_bulk_snapshot(prefix or "", snapshots, is_lazy=is_lazy, reason="rollback", uids=uids)
 
 
 def undo_label(catalogue: Catalogue, request_id: RequestId | None) -> str:

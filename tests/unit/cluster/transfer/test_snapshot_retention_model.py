@@ -67,11 +67,12 @@ class Observer(Replay):
     def apply_raw(self, raw, steps=None):
         registry = self.machine.registry
         now_ms_before = registry.now_ms
+        is_rule_in_force = registry.level >= SNAPSHOT_ORIGINS
         lasting_before = self.lasting_bulk_snapshots()
         (outcome,) = super().apply_raw(raw, steps)
         (operation,) = ops.decode_command(raw).operations
         before, self.spaces = self.spaces, {uid: self.look_at(space) for uid, space in registry.by_uid.items()}
-        if registry.level >= SNAPSHOT_ORIGINS:
+        if is_rule_in_force:
             for uid, space in self.spaces.items():
                 self.check_numbers(uid, space)
                 if uid in before:
@@ -152,13 +153,19 @@ class Observer(Replay):
         return "cluster limit" if any(report["taken_index"] == info.index for report in reports) else None
 
 
+def add_entries(log):
+    """Adds about 40 entries. Small limits are set first, also because recreated spaces have the default policy."""
+    for name in log.names:
+        policy = {"ring": log.rng.choice((1, 2, 3)), "labelled": log.rng.choice((1, 2, 3))}
+        log.entry([ops.CreateSpaceOp(name), ops.SetPolicyOp(name, policy)])
+    log.add(40)
+
+
 def start_at_the_previous_level(seed):
     log = RandomLog(seed, SNAPSHOT_ORIGINS - 1, Observer())
     log.names = NAMES[:8]
     log.start(MODEL_LIMITS)
     log.audit_chance = 0
-    for name in log.names:
-        log.entry([ops.SetPolicyOp(name, {"ring": log.rng.choice((1, 2, 3)), "labelled": log.rng.choice((1, 2, 3))})])
 
     def pinned_snapshots():
         return ops.TakeSnapshotsOp(**log.spaces(), label="v1", pin=log.maybe("default"), ttl_ms=log.maybe(3_000))
@@ -181,12 +188,12 @@ async def test_snapshots_obey_the_retention_rule(world, tmp_path, calls, monkeyp
             follower.apply_raw(raw)
         same(follower, observer)
 
-    log.add(40)
+    add_entries(log)
     log.entry([ops.RaiseLevel(THIS_BUILD)])
     log.enable_kinds_of(SNAPSHOT_ORIGINS)
     log.weights[-2] = sum(log.weights) / 10  # temporary snapshots
     for _ in range(3):
-        log.add(40)
+        add_entries(log)
         follow(node)
         node.checkpoint()
         node.close()
@@ -196,6 +203,6 @@ async def test_snapshots_obey_the_retention_rule(world, tmp_path, calls, monkeyp
     receiver = Receiver(tmp_path / "second", calls)
     await receiver.install(Sender(node, calls, world), 10)
     receiver.node.log[:] = node.log
-    log.add(40)
+    add_entries(log)
     follow(receiver.node)
     assert observer.removal_counts["displaced requested"] > 0, observer.removal_counts
