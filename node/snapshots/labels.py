@@ -48,11 +48,14 @@ def rollback_to_time_hint(wall_ms: int) -> str:
 
 def remember_removal(space: SpaceState, info: SnapshotInfo, entry: ApplyContext, cause: str) -> None:
     """Records the removal of a snapshot. `cause` is `deleted`, `ttl`, `ring` or `labelled`."""
-    label = info.label if info.label is not None and info.label not in space.labels else ""
-    if entry.level >= SNAPSHOT_ORIGINS and info.reason != TEMPORARY:
+    remaining_ids = space.labels.get(info.label or "", ())
+    if entry.level < SNAPSHOT_ORIGINS:
+        if info.label is not None and not remaining_ids:
+            add_removal(space, info.label, info.id, entry.wall_ms)
+    elif info.reason != TEMPORARY:
+        was_target_of_label = not remaining_ids or remaining_ids[-1] < info.id
+        label = info.label if info.label is not None and was_target_of_label else ""
         add_removal(space, label, info.id, entry.wall_ms, cause)
-    elif entry.level < SNAPSHOT_ORIGINS and label:
-        add_removal(space, label, info.id, entry.wall_ms)
 
 
 def add_removal(space: SpaceState, label: str, *other_fields: int | str) -> None:
@@ -72,10 +75,13 @@ def _find_removal(space: SpaceState, ref: str) -> Removal | None:
     return None
 
 
-def explain_removal(space: SpaceState, ref: str) -> str | None:
-    """Returns when and why the snapshot with this ID or `@label` was removed, or None if the cause is unknown."""
+def explain_removal(space: SpaceState, ref: str, taken_ms: int = 0) -> str | None:
+    """Returns when and why the snapshot with this ID or `@label` was removed, or None if the cause is unknown.
+
+    `taken_ms` is the time of the snapshot, if known. An earlier removal concerned another snapshot with that label.
+    """
     removal = _find_removal(space, ref)
-    if removal is None or not removal.cause:
+    if removal is None or not removal.cause or removal.at_ms < taken_ms:
         return None
     subject = f"snapshot {removal.snapshot}" + (" of that label" if ref.startswith("@") else "")
     timestamp = _format_time(removal.at_ms)

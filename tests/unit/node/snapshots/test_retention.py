@@ -131,6 +131,15 @@ def test_request_for_a_removed_snapshot_states_the_time_and_the_cause(rig):
         assert "of that label was deleted at 1970-01-01T01:00:01Z" in refusal.detail
 
 
+def test_rollback_states_the_cause_even_if_an_older_snapshot_has_the_label(rig):
+    for _ in range(2):
+        rig.one(ops.TakeSnapshotsOp(prefix="room-", label="good"))
+    _, newer_id = ids_of(rig)
+    rig.one(ops.DeleteSnapshotOp("room-1", "@good"))
+    refusal = rig.one(ops.RollbackSpacesOp("@good", "room-"))
+    assert f"snapshot {newer_id} of that label was deleted" in refusal.detail
+
+
 def test_temporary_snapshots_change_no_counter_and_no_schedule(rig):
     def history(with_reads):
         node = with_spaces(rig.machine.registry.limits.update_spaces_max, lvc_delta=3, interval_s=10)
