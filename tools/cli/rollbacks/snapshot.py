@@ -288,8 +288,12 @@ def _print_table(out: Output, snapshots: list[lastgood.Snapshot], *, with_space:
     rows: list[Any] = snapshots
     if out.terminal:
         # In one column, the kind and the reason can wrap, so the table still fits with long names and labels.
-        rows = [asdict(snapshot) | {"kind": _kind_and_reason(snapshot)} for snapshot in snapshots]
-        columns = "id label kind_(reason)=kind changed_pages=dirty_pages created"
+        rows = [
+            asdict(snapshot)
+            | {"kind": _kind_and_reason(snapshot), "changed": format_count(snapshot.dirty_pages, "page")}
+            for snapshot in snapshots
+        ]
+        columns = "id label kind_(reason)=kind changed created"
         if any(snapshot.pins for snapshot in snapshots):
             columns += " pins"
     if with_space:
