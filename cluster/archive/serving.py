@@ -108,6 +108,8 @@ class HistoryServer:
                 if archivist is None:
                     return run_copy.RunBatch([], []), True  # without an archive, the empty response is final
                 return await self._read_runs(archivist, query)
+            case messages.GetPrograms():
+                return [] if archivist is None else await archivist.programs()
             case messages.GetSamples():
                 if archivist is None:
                     return [(None, False)] * len(query.gaps)

@@ -131,6 +131,16 @@ class Sweep:
             if gaps := [gap for gap in batch if lifecycles[gap.uid] is not SpaceLifecycle.PURGED]:
                 yield gaps
 
+    async def fetch_programs(self) -> None:
+        """Learns of the deploys before their changes arrive, because a full archive would thin these immediately.
+
+        The members that retain the most of these changes become the preferred sources.
+        """
+        programs = {peer: await self.request(peer, messages.GetPrograms()) or [] for peer in self.members}
+        self.members = sorted(self.members, key=lambda peer: sum(program.thinned_ms for program in programs[peer]))
+        for peer in self.members:
+            await self.run_on_changes(partial(ChangesDatabase.add_programs, programs=programs[peer]))
+
     async def fill_changes(self, kind: GapKind) -> None:
         """Fetches some runs for each batch of gaps in turn, so that all spaces get their newest history first."""
         should_continue = True

@@ -18,6 +18,7 @@ The modules use these terms:
 - A *sample* is a state of a large space, recorded about once a second. A *delta* turns a sample into an older one.
 - A *gap* is a range of versions that this node lacks, and has registered in order to fetch it from a peer.
 - *Extra detail* is the changes and samples that are older than a day. It is retained only in spare disk space.
+- A *protected* block holds changes around a deploy (deploys.py), which a full archive does not thin.
 - A *chain* is a sequence of deltas between samples. Its *head* is its newest state, and its *anchor* is a state that is
   stored completely (store.py).
 """

@@ -10,6 +10,8 @@ the capacity, and otherwise the largest other tier. Within a tier, a space with 
 states. Otherwise, the oldest states of all spaces are thinned, but existing spaces that are *quiet* (rarely written)
 are *spared* until last.
 
+The changes around deploys are set aside instead of thinned (runs.py), and then no longer count towards their tier.
+
 Once full, the archive counts as full until it has freed a margin of one *step*. The plan is renewed after every step.
 """
 

@@ -65,11 +65,17 @@ class ThinningRule(NamedTuple):
     quiet_space_bytes_max: int = 0  # spares the existing spaces that occupy at most this much of the tier
     cutoff_ms: int = 0  # if set, selects exactly the rows that are older than this time, even spared ones
     expires_early: bool = False  # these rows are extra detail whose disk space is needed
+    revisits_deploys: bool = False  # selects only protected blocks, because they exceed their share of the capacity
 
     @property
     def is_by_age(self) -> bool:
         """Whether the rows are selected because of their age, and not because the archive is full."""
         return bool(self.cutoff_ms)
+
+    @property
+    def thins_deploys(self) -> bool:
+        """Whether the rule also applies to the changes around deploys."""
+        return self.revisits_deploys or (self.is_by_age and not self.expires_early)
 
 
 class ThinningBatch(NamedTuple):

@@ -221,6 +221,10 @@ def _store_block(
     runs.write(drafts, spared=False)
     stored_runs = received_runs if needs_entire_block else [draft.run for draft in drafts]
     activity.count_runs(runs, stored_runs)
+    runs.deploys.note_authors(stored_runs)
+    # Only the first and last change of a thinned run have known times. It may have none in between.
+    thinned_runs = [run for run in stored_runs if not run.has_individual_changes]
+    runs.deploys.note_thinned((at_ms, at_ms) for run in thinned_runs for at_ms in (run.first_ms, run.last_ms))
     for run in stored_runs:
         _correct_creation_time(runs, run.uid, run.last_lvc, run.last_ms)
         # The sender may have had less detail than this node would have kept. A run without flags has no states.

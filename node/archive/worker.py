@@ -25,7 +25,8 @@ from lastgood_server.node.archive import lookup, run_lookup
 from lastgood_server.node.archive.blocks import DamagedBlock
 from lastgood_server.node.archive.database import Database
 from lastgood_server.node.archive.deltas import CorruptDelta, DeltaMerger, SamplePair, StateRef
-from lastgood_server.node.archive.eviction import EVICTION_STEP_DIVISOR, EvictionPlanner, total_used_bytes
+from lastgood_server.node.archive.deploys import DEPLOY_SHARE_DIVISOR
+from lastgood_server.node.archive.eviction import EVICTION_STEP_DIVISOR, ChosenBatch, EvictionPlanner, total_used_bytes
 from lastgood_server.node.archive.file import ArchiveFile, Connect
 from lastgood_server.node.archive.gaps import GAP_TOLERANCES_MS, Gap, GapKind
 from lastgood_server.node.archive.rebuild import Rebuild
@@ -101,6 +102,7 @@ class Archive:
         self._eviction = EvictionPlanner()
         self.disk_budget = DiskBudget(0, 0)
         self.detail_retention_ms = TIER_RETENTION_MS[0]  # the age at which extra detail expires
+        self.protects_deploys = False  # whether the feature level allows protected blocks
         self._extra_detail_bytes = 0
         self._extra_measured_ms = 0
         self.used_bytes = 0  # in both files, as last measured; unlike `nbytes`, it excludes free pages
@@ -325,15 +327,23 @@ class Archive:
             detail_retention_ms=self.detail_retention_ms,
             extra_limit_bytes=extra_limit_bytes,
         )
-        choice = choose()
-        is_expired_or_extra = choice is not None and choice.batch.rule.is_by_age
-        if not is_expired_or_extra and self._is_over_limit() and self.samples.do(SamplesDatabase.evict_anchor, False):
+        choice = self._excess_protected_batch() or choose()
+        is_dispensable = choice is not None and (choice.batch.rule.is_by_age or choice.batch.rule.revisits_deploys)
+        if not is_dispensable and self._is_over_limit() and self.samples.do(SamplesDatabase.evict_anchor, False):
             choice = choose()
         self._batch_file, batch = choice or (None, None)
         self._thinning_backlog_bytes = 0 if batch is None else max(0, self._thinning_backlog_bytes - batch.nbytes)
         if batch is None and self._uncommitted_bytes:
             self._commit()
         return batch
+
+    def _excess_protected_batch(self) -> ChosenBatch | None:
+        """Returns the oldest changes around deploys, if they exceed their share of what the disk can hold."""
+        available_bytes = max(0, min(self.disk_budget.nbytes, self.nbytes + self.disk_budget.free_bytes))
+        bytes_max = available_bytes // DEPLOY_SHARE_DIVISOR
+        batch = self.changes.do(partial(ChangesDatabase.excess_protected_batch, bytes_max=bytes_max), None)
+        changes_file, _ = self._thinnable_files
+        return None if batch is None else ChosenBatch(changes_file, batch)
 
     def _is_over_limit(self) -> bool:
         limit_bytes = self.disk_budget.nbytes
@@ -348,6 +358,8 @@ class Archive:
 
     def thin(self, batch: ThinningBatch, lifecycles: Mapping[int, SpaceLifecycle], now_ms: int) -> None:
         """Thins the batch that `next_batch` has returned last."""
+        if self.changes.opened is not None:
+            self.changes.opened.protects_deploys = self.protects_deploys
         lost_until_ms = 0 if self._batch_file is None else self._batch_file.thin(batch, lifecycles, now_ms)
         rule = batch.rule
         if rule.is_by_age and rule.tier <= CHANGE_TIER:

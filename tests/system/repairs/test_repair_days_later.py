@@ -1,5 +1,6 @@
 """Repairs of an incident that is three days old, on real nodes whose clocks are moved."""
 
+import os
 import sys
 import time
 from datetime import timedelta
@@ -95,6 +96,36 @@ def test_three_day_old_bug_is_repaired_exactly_on_a_node_that_joined_afterwards(
     result = user.json(*repair, "--steps")
     assert (result["warnings"], result["thinned"]) == ([], [])
     with lastgood.sync.connect(new.http) as store:
+        states = [store.space(name).load() for name in ROOMS]
+    assert [(state["gold"], state["is_marked"]) for state in states] == [(900 - 8 * 5 + 2, False)] * len(ROOMS)
+
+
+def test_six_day_old_deploy_is_repaired_exactly_from_a_full_archive(started, python_with, tmp_path):
+    incident = Incident(started, python_with, tmp_path, {"archive_bytes": 6 << 20})
+    user = User(incident.cluster, tmp_path)
+
+    def is_full():
+        for _ in range(10):
+            filler.save({"noise": os.urandom(100_000).hex()})
+        incident.skip(store, 60)
+        return store.cluster().archive_reasons.get("changes") == "archive_full"
+
+    with incident.connect() as store:
+        repair = incident.play(store, ROOMS)
+        incident.skip(store, 7_200)
+        incident.pass_weekend(store, ROOMS)
+        later_lvc = store.space("room-small").info().lvc
+        for turn in range(3):  # displaces that version from the undo log
+            store.space("room-small").change(lambda state, turn=turn: state.update(turn=turn))
+        incident.skip(store, 3 * DAY_S)
+        filler = store.space("filler", create=True, policy={"undo_bytes": 1})
+        until(is_full, timeout_s=120)
+        assert store.space("room-small").moment(f"lvc:{later_lvc}").tx_id is None, "newer changes are thinned"
+        status = store.cluster()
+        assert status.archive_changes_s < DAY_S
+        assert [period.programs for period in status.archive.deploys] == [["game 1.1"]]
+        result = user.json(*repair, "--exact-steps")
+        assert (result["changed"], result["warnings"], result["thinned"]) == (sorted(ROOMS), [], [])
         states = [store.space(name).load() for name in ROOMS]
     assert [(state["gold"], state["is_marked"]) for state in states] == [(900 - 8 * 5 + 2, False)] * len(ROOMS)
 

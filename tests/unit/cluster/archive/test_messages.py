@@ -7,6 +7,7 @@ import zstandard
 
 from lastgood_server.cluster.archive import messages
 from lastgood_server.node.archive.blocks import EncodedBlock
+from lastgood_server.node.archive.deploys import Program
 from lastgood_server.node.archive.gaps import Gap
 from lastgood_server.node.archive.run_copy import RunBatch
 from lastgood_server.node.archive.sample_copy import SampleOffer
@@ -32,6 +33,7 @@ EXCHANGES = [
     ),
     (messages.GetSample(7, 8), messages.SampleMetadata(1, 300_000, 77, [0])),
     (messages.GetPages(7, 8, 0, [b"d" * 16]), {0: b"page"}),
+    (messages.GetPrograms(), [Program("game 1.1", 1_000, 2_000, 500)]),
 ]
 
 
