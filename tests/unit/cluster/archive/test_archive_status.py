@@ -7,6 +7,7 @@ from lastgood_server.cluster.archive.recorder import STALL_S
 from lastgood_server.node.archive.retention_tiers import DEFAULT_DETAIL_RETENTION_MS
 from lastgood_server.node.archive.runs import ChangesDatabase
 from lastgood_server.node.log.commands import Tx
+from tests.tiers import slow_after
 from tests.unit.cluster.archive.members import DAY_S, ROOMS
 
 CAPACITY_BYTES = 8 << 20
@@ -33,7 +34,7 @@ async def test_estimate_needs_a_measurement_and_is_limited_by_the_setting(cluste
     assert member.archivist.status().expected_changes_s == 7 * DAY_S
 
 
-@pytest.mark.parametrize("size", [100_000, 400_000])
+@pytest.mark.parametrize("size", slow_after(1, [100_000, 400_000]))
 async def test_estimate_predicts_the_retention_of_the_full_archive(cluster_of, size):
     members = cluster_of({"room": size}, count=1, changes_ms=DEFAULT_DETAIL_RETENTION_MS)
     (member,) = members.all
