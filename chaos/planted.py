@@ -17,14 +17,20 @@ from lastgood_server import main
 from lastgood_server.chaos.drill import FILL_SPACE
 from lastgood_server.chaos.sim.cluster import plants
 from lastgood_server.chaos.sim.cluster.patches import Patches
+from lastgood_server.cluster.consensus.replica import PeerStatus
+from lastgood_server.cluster.storage.disk_space import DiskMonitor
 from lastgood_server.cluster.transfer.fetcher import Fetcher
 from lastgood_server.node.apply.applier import Applier
+from lastgood_server.node.archive import records, runs
+from lastgood_server.node.archive.run import is_same_state
 from lastgood_server.node.log.commands import JointTx, Tx, decode_command, encode_command
 from lastgood_server.node.log.results import Refusal
 from lastgood_server.node.machine import StateMachine
 from lastgood_server.node.pages.digest import page_digest
 from lastgood_server.node.pages.page_table import slot_of
 from lastgood_server.tools.cli.backups import backup_run
+from lastgood_server.wal.checks import Corrupt
+from lastgood_server.wal.undo_log import Extent
 
 DIVERGING_TX_PREFIX: Final = "differs-"
 
@@ -85,11 +91,55 @@ def closed_room_fails_backup(patches: Patches) -> None:
     patches.set(backup_run, "_exists", exists)
 
 
+def lost_pieces(patches: Patches) -> None:
+    """At the end of an old undo segment, the archive drops the first pieces of a change and then fails on the rest."""
+    read = records.UndoLogReader.read
+
+    def read_or_drop_pieces(self: records.UndoLogReader, extent: Extent) -> Extent | None:
+        try:
+            return read(self, extent)
+        except Corrupt:
+            self._pieces = []
+            raise
+
+    patches.set(records.UndoLogReader, "read", read_or_drop_pieces)
+    patches.set(records, "_is_well_formed", lambda blob: True)
+
+
+def eager_purge(patches: Patches) -> None:
+    """The leader purges the deleted spaces as soon as any disk is full."""
+
+    def purge_if_any_disk_is_full(self: DiskMonitor, voting_peers: list[PeerStatus]) -> None:
+        disks = [self.local_disk, *(peer.follower_status.disk for peer in voting_peers if peer.follower_status)]
+        if any(disk.full for disk in disks):
+            self._purge()
+
+    patches.set(DiskMonitor, "_purge_if_necessary", purge_if_any_disk_is_full)
+
+
+def recovery_drops_changes(patches: Patches) -> None:
+    """The archive silently drops the changes of a small space if a forced recovery and further changes follow them."""
+    new_sequences = runs._new_sequences
+
+    def sequences_since_recovery(all_records: records.Records, copies: Any, archived_versions: Any) -> Any:
+        return [
+            (uid, changes, state)
+            for uid, changes, state in new_sequences(all_records, copies, archived_versions)
+            if is_same_state(int(changes.metadata[-1, records.LVC]), copies[uid].lvc)
+            or records.is_large(changes.metadata).any()
+        ]
+
+    patches.set(runs, "_new_sequences", sequences_since_recovery)
+
+
 PLANTS: Final = {name: plant.apply for name, plant in plants.PLANTS.items()} | {
     "state-differs": state_differs,
     "wrong-page": wrong_page,
     "half-a-trade": half_a_trade,
     "closed-room-fails-backup": closed_room_fails_backup,
+    "lost-pieces": lost_pieces,
+    "eager-purge": eager_purge,
+    "recovery-drops-changes": recovery_drops_changes,
 }
 
 

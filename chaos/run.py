@@ -37,6 +37,7 @@ from lastgood_server.tools.cli.output import format_count
 from lastgood_server.tools.local import NODE_COMMAND, LocalCluster, LocalClusterError
 
 PLANTED_COMMAND = (*NODE_COMMAND[:-1], "lastgood_server.chaos.planted")  # the next argument is the name of the bug
+FULL_DISK_COMMAND = (*NODE_COMMAND[:-1], "lastgood_server.chaos.full_disk")  # the next argument is the module to run
 WARM_UP_S = 1.0
 COOL_DOWN_S = 1.0
 # Every run in namespaces needs these capabilities, because `NamespaceFabric` loads its nftables rules when it starts.
@@ -125,7 +126,9 @@ def run_scenario(
             report.skipped = "; ".join(f"{name}: {report.missing[name]}" for name in unmet_needs)
             return report
     root = Path(tempfile.mkdtemp(prefix="lastgood-chaos-")) if folder is None else folder
-    command = NODE_COMMAND if plant is None else (*PLANTED_COMMAND, plant)
+    command: tuple[str, ...] = NODE_COMMAND if plant is None else (*PLANTED_COMMAND, plant)
+    if scenario.own_clients:
+        command = (*FULL_DISK_COMMAND, *command[len(NODE_COMMAND) - 1 :])
     create = partial(LocalCluster.create, root, nodes=nodes, env=env, command=command)
     if result is not None:
         result.mkdir(parents=True, exist_ok=True)

@@ -1,7 +1,8 @@
 """Schedules the events of a game day while the clients play.
 
 The events are the node faults of `incidents.py` and two bad deploys per round. Each deploy is later followed by its
-*remedy*: a rollback if it corrupted `hp` (hit points), or a repair if it corrupted `xp` (experience points).
+*remedy*: a rollback if it corrupted `hp` (hit points), or a repair if it corrupted `xp` (experience points). The
+history of every node is read after each fault, and the day ends with a forced recovery.
 """
 
 from __future__ import annotations
@@ -12,38 +13,42 @@ import shlex
 import sys
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Final
 
+import lastgood
 from lastgood_server.chaos.clients.http_client import SingleAttemptClient
 from lastgood_server.chaos.drill import FaultDrill, NobodyLeads
 from lastgood_server.chaos.game_day import rules
-from lastgood_server.chaos.game_day.backups import RUNS_KEPT, BackupRunner
+from lastgood_server.chaos.game_day.backups import BackupRunner
 from lastgood_server.chaos.game_day.final_checks import FinalChecks
+from lastgood_server.chaos.game_day.history_checks import HistoryChecks
 from lastgood_server.chaos.game_day.incidents import Incidents
 from lastgood_server.chaos.game_day.operator import EventFailed, Operator
+from lastgood_server.chaos.game_day.plans import Plan
 from lastgood_server.chaos.game_day.record import Deploy, GameRecord
-from lastgood_server.chaos.game_day.traffic import PREFIX, REQUEST_TIMEOUT_S, Traffic
+from lastgood_server.chaos.game_day.traffic import PREFIX, REQUEST_TIMEOUT_S, WORLD_PREFIX, Traffic
 from lastgood_server.chaos.timeline import SERVICE
 from lastgood_server.tools.local import LocalClusterError
 from lastgood_server.tools.local_secrets import TOKEN_TABLE_FILE
 
-Event = tuple[str, Callable[[], Awaitable[None]]]  # a name, and the function that performs the event
+Event = Callable[[], Awaitable[None]]
 Schedule = list[tuple[float, Event]]  # events with the monotonic times at which they are due
 ROUND_S: Final = 300.0  # a longer run repeats all events
 DEPLOY_S: Final = 10.0
 BACKUP_PAUSE_S: Final = 15.0
 
 
-async def game_day(drill: FaultDrill) -> None:
+async def game_day(plan: Plan, drill: FaultDrill) -> None:
     """Creates limited tokens for the game and the operator, and runs the scenario."""
     operator = Operator(drill)
     directory = drill.cluster.folder
     scopes_by_token = {
-        "game": ["--spaces", PREFIX],
+        "game": ["--spaces", f"{PREFIX},{WORLD_PREFIX}"],
         "operator": ["--spaces", f"{PREFIX},repair.game-", "--keys", "rollbacks/"],
     }
     for name, scope_options in scopes_by_token.items():
@@ -56,39 +61,47 @@ async def game_day(drill: FaultDrill) -> None:
     credentials = replace(drill.cluster.trust(), token=game_token)
     async with SingleAttemptClient(operator.urls, timeout_s=REQUEST_TIMEOUT_S, trust=credentials) as http:
         record = GameRecord()
-        await GameDay(drill, operator, record, Traffic(drill, record, http, credentials), http).run()
+        await GameDay(plan, drill, operator, record, Traffic(drill, record, http, credentials), http).run()
 
 
 class GameDay:
     """Runs the traffic, the backups and the scheduled events concurrently, and then starts the final checks."""
 
     def __init__(
-        self, drill: FaultDrill, operator: Operator, record: GameRecord, traffic: Traffic, http: SingleAttemptClient
+        self,
+        plan: Plan,
+        drill: FaultDrill,
+        operator: Operator,
+        record: GameRecord,
+        traffic: Traffic,
+        http: SingleAttemptClient,
     ) -> None:
+        self._plan = plan
         self._drill = drill
         self._operator = operator
         self._record = record
         self._traffic = traffic
         self._http = http
-        self._incidents = Incidents(drill, operator, self._update_endpoints)
+        self._incidents = Incidents(drill, operator, record, self._update_endpoints)
+        self._history_checks = HistoryChecks(drill, operator, record, traffic)
         self._backups = BackupRunner(drill, operator, record)
-        self._checks = FinalChecks(drill, record, traffic, http)
+        self._checks = FinalChecks(plan, drill, record, traffic, http)
         self._completed_events: Counter[str] = Counter()
+        self._maintenance_lock = asyncio.Lock()  # held while a node may be isolated or no member
         self._deploy_lock = asyncio.Lock()
         self._remedy_lock = asyncio.Lock()
 
     async def run(self) -> None:
         drill = self._drill
         rounds = max(1, round(self._drill.seconds / ROUND_S))
-        await self._traffic.prepare()
+        await self._traffic.prepare(has_tournament=self._plan.has_deploys)
         try:
             async with self._traffic.connections, asyncio.TaskGroup() as group:
-                group.create_task(self._traffic.run())
-                events_task = group.create_task(self._run_rounds(rounds))
-                while not events_task.done() or len(self._record.backups) <= RUNS_KEPT:
-                    await self._backups.back_up()
-                    await asyncio.wait([events_task], timeout=BACKUP_PAUSE_S)
-                    await asyncio.sleep(1.0)  # `restore --at` can distinguish only runs of different seconds
+                group.create_task(self._traffic.run(self._plan.slowdown))
+                await self._history_checks.use_snapshots()
+                await self._back_up_during(group.create_task(self._run_rounds(rounds)))
+                # The recovery is last, because the backups of the new cluster would be pruned separately.
+                await self._run_fault("forced recovery", self._incidents.force_recovery)
                 self._traffic.is_stopping = True
             drill.say("clients stopped; checking the result")
             await self._checks.read_final_states()
@@ -96,13 +109,21 @@ class GameDay:
             await self._incidents.wait_for_history()
             await self._checks.sample_old_versions()
             drill.findings.append(await self._checks.compare_nodes())
-        except* (EventFailed, NobodyLeads, LocalClusterError) as failures:
+        except* (EventFailed, NobodyLeads, LocalClusterError, lastgood.LastgoodError) as failures:
             failure: BaseException = failures
             while isinstance(failure, BaseExceptionGroup):
                 failure = failure.exceptions[0]
             drill.fail(str(failure))
         else:
             self._checks.report_findings(self._completed_events, rounds)
+
+    async def _back_up_during(self, events_task: asyncio.Task[None]) -> None:
+        plan = self._plan
+        while len(self._record.backups) < plan.backups_min or (plan.repeats_backups and not events_task.done()):
+            await self._backups.back_up()
+            await asyncio.wait([events_task], timeout=BACKUP_PAUSE_S)
+            await asyncio.sleep(1.0)  # `restore --at` can distinguish only runs of different seconds
+        await events_task
 
     async def _run_rounds(self, rounds: int) -> None:
         round_s = self._drill.seconds / rounds
@@ -114,23 +135,30 @@ class GameDay:
                 await asyncio.sleep(round_s)
 
     def _plan_round(self, round_number: int, round_s: float) -> list[Schedule]:
-        """Returns four schedules that run concurrently. The seed determines the order and times of their events."""
+        """Returns schedules that run concurrently. The seed determines the order and times of their events."""
         incidents = self._incidents
         rng = self._drill.rng
         started_at = time.monotonic()
-        maintenance: list[Event] = [("partition", incidents.partition)]
-        maintenance += [
-            ("replacement", partial(incidents.replace, node_id, reuse_id=rng.random() < 0.3))
-            for node_id in self._drill.ids
-        ]
-        kills: list[Event] = [("leader kill", partial(incidents.kill, all_nodes=False))] * 2
-        kills.append(("kill of all", partial(incidents.kill, all_nodes=True)))
+        faults: dict[str, Event] = {
+            "leader kill": partial(incidents.kill, all_nodes=False),
+            "kill of all": partial(incidents.kill, all_nodes=True),
+            "repeated kills": incidents.kill_repeatedly,
+            "full disk": incidents.fill_disk,
+        }
+        planned_faults = [partial(self._run_fault, name, faults[name]) for name in self._plan.faults]
         # Each list of events is paired with the fraction of the round by which all of them are due.
-        sequences = [(maintenance, 0.6), (kills, 0.9)]
-        for patch_version, field in enumerate(rules.FIELDS, 1):
+        sequences: list[tuple[Sequence[Event], float]] = [(planned_faults, 0.9)]
+        if self._plan.has_maintenance:
+            maintenance: list[tuple[str, Event]] = [("partition", incidents.partition)]
+            maintenance += [
+                ("replacement", partial(incidents.replace, node_id, reuse_id=rng.random() < 0.3))
+                for node_id in self._drill.ids
+            ]
+            sequences.append(([partial(self._run_fault, *event, is_maintenance=True) for event in maintenance], 0.6))
+        for patch_version, field in enumerate(rules.FIELDS if self._plan.has_deploys else (), 1):
             deploy = Deploy(f"game 2.{round_number}.{patch_version}", field)
             remedy_due = started_at + rng.uniform(0.4, 0.8) * round_s
-            sequences.append(([("bad deploy", partial(self._deploy_and_remedy, deploy, remedy_due))], 0.3))
+            sequences.append(([partial(self._deploy_and_remedy, deploy, remedy_due)], 0.3))
 
         schedules = []
         for events, latest_fraction in sequences:
@@ -140,10 +168,18 @@ class GameDay:
         return schedules
 
     async def _run_schedule(self, schedule: Schedule) -> None:
-        for due_at, (name, perform) in schedule:
+        for due_at, perform in schedule:
             await asyncio.sleep(due_at - time.monotonic())
             await perform()
-            self._completed_events[name] += 1
+
+    async def _run_fault(self, name: str, perform: Event, *, is_maintenance: bool = False) -> None:
+        """Injects a fault, and reads the history as soon as no other fault is in progress."""
+        async with self._maintenance_lock if is_maintenance else nullcontext():
+            await perform()
+        self._completed_events[name] += 1
+        async with self._maintenance_lock, self._incidents.without_kills():
+            await self._history_checks.use_snapshots()
+            await self._history_checks.check_every_node()
 
     async def _deploy_and_remedy(self, deploy: Deploy, remedy_due: float) -> None:
         """Runs a faulty version for a while, and corrects its damage after at least two incidents have completed."""
@@ -175,6 +211,7 @@ class GameDay:
                 await self._repair(deploy)
             deploy.remedy_ended_at = time.monotonic()
             drill.timeline.end(remedy)
+        self._completed_events["bad deploy"] += 1
         drill.say(f"the {remedy} after {deploy.program} took {deploy.remedy_ended_at - deploy.remedy_started_at:.1f} s")
 
     async def _roll_back(self) -> None:

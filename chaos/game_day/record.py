@@ -9,9 +9,12 @@ import itertools
 import math
 import time
 from dataclasses import dataclass, field
+from typing import Final, NamedTuple
 
 from lastgood_server.chaos.game_day import rules
 from lastgood_server.chaos.verdict.history import Op
+
+CLOCK_TOLERANCE_S: Final = 0.003  # the nodes record times in whole milliseconds
 
 
 @dataclass(slots=True)
@@ -71,6 +74,30 @@ class Room:
     size_bytes: int
     final_state: ObservedState | None = None
     closing_op: Op | None = None
+    uid: int = 0
+    deletion_requested_at: float = math.inf  # when the request that has deleted it, or may do so, was first sent
+
+    @property
+    def name(self) -> str:
+        return self.id.partition("/")[0]
+
+    @property
+    def is_world(self) -> bool:
+        return self.size_bytes >= rules.WORLD_BYTES_MIN
+
+
+class PastRead(NamedTuple):
+    """The state that a node has returned for a room at the time `at`."""
+
+    room_id: str
+    at: float
+    state: ObservedState
+
+
+class RequestedSnapshot(NamedTuple):
+    room_name: str
+    label: str
+    lvc: int
 
 
 @dataclass(eq=False)
@@ -101,6 +128,10 @@ class GameRecord:
         self.deploys: dict[str, Deploy] = {}  # by program
         self.backups: dict[str, BackupRun] = {}  # by ID
         self.old_versions: list[ObservedState] = []
+        self.past_reads: list[PastRead] = []
+        self.snapshots: list[RequestedSnapshot] = []
+        self.snapshot_reads: list[ObservedState] = []  # each with the version that was reported for the snapshot
+        self.fault_times: list[float] = []  # when nodes were killed, or a disk became full
         self._move_ids = itertools.count(1)
 
     def new_move(self, op: Op, program: str, action: str) -> Move:

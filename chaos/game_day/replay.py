@@ -17,13 +17,26 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from lastgood_server.chaos.game_day import rules
-from lastgood_server.chaos.game_day.record import BackupRun, Deploy, GameRecord, Move, ObservedState, Room
+from lastgood_server.chaos.game_day.record import (
+    CLOCK_TOLERANCE_S,
+    BackupRun,
+    Deploy,
+    GameRecord,
+    Move,
+    ObservedState,
+    PastRead,
+    Room,
+)
+from lastgood_server.node.tables.lineage import RECOVERY_COUNTER_JUMP
 
 EXACTLY_ONCE_CHECK: Final = "exactly once"
 TRADES_CHECK: Final = "trades are atomic"
 REMEDY_CHECKS: Final = {"hp": "the rollback is exact", "xp": "the repair is exact"}
 HISTORY_CHECK: Final = "old versions are right"
+MOMENTS_CHECK: Final = "past moments are right"
+SNAPSHOTS_CHECK: Final = "snapshots are right"
 BACKUPS_CHECK: Final = "backups are consistent"
+SAMPLE_AGE_S_MAX: Final = 2.0  # docs/history.md allows a read of a sampled space to return a state this much earlier
 
 
 @dataclass(slots=True)
@@ -44,6 +57,11 @@ class TimeBound(NamedTuple):
     cause: str
 
 
+def change_count(lvc: int | None) -> int:
+    """Returns how many changes led to a version. A forced recovery raises the version without making a change."""
+    return (lvc or 0) % RECOVERY_COUNTER_JUMP
+
+
 class Replay:
     """Runs all checks of a record when it is constructed.
 
@@ -58,8 +76,9 @@ class Replay:
         self._applied_moves: dict[int, tuple[str, int]] = {}  # room ID and LVC of each move that took effect
         restored_states = [observation for run in record.backups.values() for observation in run.restored_states or ()]
         final_states = [room.final_state for room in record.rooms.values() if room.final_state is not None]
+        past_states = [*record.old_versions, *record.snapshot_reads, *(read.state for read in record.past_reads)]
         self._observed_move_ids = {
-            observation.move_id for observation in (*record.old_versions, *restored_states, *final_states)
+            observation.move_id for observation in (*past_states, *restored_states, *final_states)
         }
         for room in record.rooms.values():
             if room.final_state is None:
@@ -69,7 +88,14 @@ class Replay:
         self._check_operations()
         self._check_items(final_states)
         for observation in record.old_versions:
-            self._check_old_version(observation)
+            self.sample_counts[HISTORY_CHECK] += observation.author is not None
+            self._check_old_version(HISTORY_CHECK, observation)
+        for observation in record.snapshot_reads:
+            self.sample_counts[SNAPSHOTS_CHECK] += 1
+            self._check_old_version(SNAPSHOTS_CHECK, observation)
+        for read in record.past_reads:
+            self.sample_counts[MOMENTS_CHECK] += 1
+            self._check_past_read(read)
         for run_id, run in record.backups.items():
             self.problems[BACKUPS_CHECK] += [f"run {run_id}: {problem}" for problem in self._backup_problems(run)]
 
@@ -127,7 +153,7 @@ class Replay:
             add_version((move.program, "game"), move.played_at, move.op.returned)
             self._applied_moves[move.id] = room.id, len(versions)
         apply_remedies(final_state.totals, final_state.started_at, final_state.ended_at)
-        if (final_state.digest, final_state.lvc) != (versions[-1].digest, len(versions)):
+        if (final_state.digest, change_count(final_state.lvc)) != (versions[-1].digest, len(versions)):
             self.problems[EXACTLY_ONCE_CHECK].append(
                 f"{room.id} at lvc:{final_state.lvc} differs from the replay at lvc:{len(versions)}"
             )
@@ -156,15 +182,30 @@ class Replay:
                 if counts[item] != 1:
                     self.problems[TRADES_CHECK].append(f"item {item} exists {counts[item]} times")
 
-    def _check_old_version(self, observation: ObservedState) -> None:
+    def _check_old_version(self, check: str, observation: ObservedState) -> None:
         versions = self._versions.get(observation.room_id, [])
-        lvc = observation.lvc or 0
-        subject = f"{observation.room_id} at lvc:{lvc}, read by {observation.source},"
-        self.sample_counts[HISTORY_CHECK] += observation.author is not None
+        lvc = change_count(observation.lvc)
+        subject = f"{observation.room_id} at lvc:{observation.lvc}, read by {observation.source},"
         if lvc > len(versions) or versions[lvc - 1].digest != observation.digest:
-            self.problems[HISTORY_CHECK].append(f"{subject} has the wrong content (that of move {observation.move_id})")
+            self.problems[check].append(f"{subject} has the wrong content (that of move {observation.move_id})")
         elif observation.author not in (None, expected := versions[lvc - 1].author):
-            self.problems[HISTORY_CHECK].append(f"{subject} has the author {observation.author}, expected {expected}")
+            self.problems[check].append(f"{subject} has the author {observation.author}, expected {expected}")
+
+    def _check_past_read(self, read: PastRead) -> None:
+        """Checks that the state can have been current at the requested time, or for a world shortly before it."""
+        versions = self._versions.get(read.room_id, [])
+        subject = f"{read.room_id}, read by {read.state.source},"
+        lvc = next((lvc for lvc, version in enumerate(versions, 1) if version.digest == read.state.digest), 0)
+        if not lvc:
+            self.problems[MOMENTS_CHECK].append(f"{subject} has a state that this room never had")
+            return
+        too_late_s = versions[lvc - 1].earliest - read.at
+        too_early_s = read.at - self._superseded_no_later_than(read.room_id, lvc)
+        allowed_age_s = SAMPLE_AGE_S_MAX if self._record.rooms[read.room_id].is_world else 0.0
+        if too_late_s > CLOCK_TOLERANCE_S:
+            self.problems[MOMENTS_CHECK].append(f"{subject} has a state that was saved {too_late_s:.3f} s later")
+        elif too_early_s > allowed_age_s + CLOCK_TOLERANCE_S:
+            self.problems[MOMENTS_CHECK].append(f"{subject} has a state that was replaced {too_early_s:.3f} s earlier")
 
     def _backup_problems(self, run: BackupRun) -> Iterator[str]:
         """Yields the reasons why a backup is not a complete image of one instant during its run."""
@@ -193,7 +234,7 @@ class Replay:
         for room in self._record.rooms.values():
             was_open_at_start = (room.opening_move.op.returned or math.inf) < run.started_at
             was_open_at_end = room.closing_op is None or room.closing_op.called > run.ended_at
-            if was_open_at_start and was_open_at_end and room.id not in restored_lvcs:
+            if was_open_at_start and was_open_at_end and not room.is_world and room.id not in restored_lvcs:
                 yield f"{room.id} is missing"
         for move in self._record.moves.values():
             if move.action == "give" and self._is_split(move, restored_lvcs):

@@ -16,6 +16,10 @@ FIELDS: Final[tuple[Field, ...]] = ("hp", "xp")  # the fields that faulty versio
 ITEMS_PER_ROOM: Final = 4
 REWARD: Final = 10  # `xp` per quest
 OVERPAYMENT: Final = 90  # the additional `xp` per quest that a faulty version pays
+WORLD_BYTES_MIN: Final = 1_000_000  # a room of this size is a *world*, most of whose state is terrain
+TERRAIN_TILES: Final = 12
+TILE_PATTERN_BYTES: Final = 50
+TILES_PER_MOVE: Final = 4  # so a move rewrites a third of a world, which takes several pieces in the undo log
 
 
 def new_room(room_id: str, move_id: int, size_bytes: int) -> State:
@@ -23,10 +27,20 @@ def new_room(room_id: str, move_id: int, size_bytes: int) -> State:
 
     `room_id` distinguishes rooms that have had the same name. `move_id` identifies the move that saves this state.
     """
-    state = Game(move_id, size_bytes).state
+    is_world = size_bytes >= WORLD_BYTES_MIN
+    state = Game(move_id, 2_000 if is_world else size_bytes).state
+    if is_world:
+        rng = random.Random(move_id)
+        state["terrain"] = [_random_tile(rng, size_bytes // TERRAIN_TILES) for _ in range(TERRAIN_TILES)]
     for player in state["players"]:
         player |= {"xp": 0, "quests": 0}
     return state | {"id": room_id, "move": move_id, "vault": [f"{room_id}/{item}" for item in range(ITEMS_PER_ROOM)]}
+
+
+def _random_tile(rng: random.Random, length: int) -> str:
+    """Repeats a short pattern, so that the history compresses well and a new member can copy it quickly."""
+    pattern = rng.randbytes(TILE_PATTERN_BYTES).hex()
+    return (pattern * (length // len(pattern) + 1))[:length]
 
 
 def apply(state: State, move_id: int, action: str, item: str = "") -> tuple[int, int]:
@@ -37,6 +51,9 @@ def apply(state: State, move_id: int, action: str, item: str = "") -> tuple[int,
     rng = random.Random(move_id)
     Game.resume(state, rng).step()
     state["move"] = move_id
+    if terrain := state.get("terrain"):
+        for tile in rng.sample(range(TERRAIN_TILES), TILES_PER_MOVE):
+            terrain[tile] = _random_tile(rng, len(terrain[tile]))
     if action == "give":
         state["vault"].remove(item)
     elif action == "take":

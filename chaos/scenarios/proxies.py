@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 from typing import Final
 
 from lastgood_server.chaos.drill import FaultDrill
 from lastgood_server.chaos.faults import FAULTS, Fault
 from lastgood_server.chaos.faults.base import FaultTarget
 from lastgood_server.chaos.game_day.day import ROUND_S, game_day
+from lastgood_server.chaos.game_day.plans import COMPLETE_PLAN, HISTORY_PLAN
 from lastgood_server.chaos.scenarios.base import PADDED_WORKLOAD, SMALL_SETTINGS, Scenario
 from lastgood_server.chaos.scenarios.machines import repeat_faults
 from lastgood_server.chaos.scenarios.nemesis import choose_faults, start_faults
@@ -17,6 +19,8 @@ CUT_RANGE_S: Final = (1.5, 3.0)  # longer than an election takes
 DOWNTIME_RANGE_S: Final = (0.3, 1.5)
 PAUSE_RANGE_S: Final = (0.0, 1.2)
 MIXED_FAULTS: Final = ("kill", "stop", "isolate-minority", "one-way-in", "one-way-out", "resets", "slow-link")
+# The journal and the undo log cover only seconds of the traffic, so that transfers and the archive are needed.
+GAME_DAY_SETTINGS: Final = {**SMALL_SETTINGS, "journal_bytes_max": 4 << 20, "undo_bytes_total": 4 << 20}
 
 
 def _scenario(name: str, description: str, *faults: Fault, gap_s_max: float | None = 10.0) -> Scenario:
@@ -82,10 +86,16 @@ SCENARIOS = (
     Scenario(
         "game-day",
         "a game service during partitions, kills, replacements, backups and bad deploys",
-        game_day,
-        # The journal and the undo log cover only seconds of the traffic, so that transfers and the archive are needed.
-        {**SMALL_SETTINGS, "journal_bytes_max": 2 << 20, "undo_bytes_total": 4 << 20},
+        partial(game_day, COMPLETE_PLAN),
+        GAME_DAY_SETTINGS,
         seconds=ROUND_S,
+        own_clients=True,
+    ),
+    Scenario(
+        "game-day-short",
+        "a smaller game day with only kills, a full disk and a forced recovery",
+        partial(game_day, HISTORY_PLAN),
+        GAME_DAY_SETTINGS,
         own_clients=True,
     ),
 )

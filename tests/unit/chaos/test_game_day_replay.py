@@ -6,22 +6,23 @@ import time
 import pytest
 
 from lastgood_server.chaos.game_day import replay, rules
-from lastgood_server.chaos.game_day.record import BackupRun, Deploy, GameRecord, ObservedState, Room
+from lastgood_server.chaos.game_day.record import BackupRun, Deploy, GameRecord, ObservedState, PastRead, Room
 from lastgood_server.chaos.verdict.history import Op
+from lastgood_server.node.tables.lineage import RECOVERY_COUNTER_JUMP
 
 
 class Game:
     """Two rooms in a store without faults."""
 
-    def __init__(self):
+    def __init__(self, size_bytes=2_000):
         self.record, self.versions = GameRecord(), {}
         for name in "ab":
             now = time.monotonic()
             op = Op(0, "open", name, {}, now, now, "ok")
             move = self.record.new_move(op, "good", "open")
             op.args["moves"] = [move.id]
-            self.record.rooms[name] = Room(name, move, 2_000)
-            self.versions[name] = [rules.new_room(name, move.id, 2_000)]
+            self.record.rooms[name] = Room(name, move, size_bytes)
+            self.versions[name] = [rules.new_room(name, move.id, size_bytes)]
 
     def play(self, names, program="good", stored_in=None, outcome="ok"):
         op = Op(0, "write", names, {}, time.monotonic(), outcome=outcome)
@@ -107,3 +108,33 @@ def test_backup_must_be_consistent_across_rooms(lvcs, is_consistent):
         started_at, time.monotonic(), [game.observation(*row) for row in lvcs.items()]
     )
     assert game.failed_checks() == (set() if is_consistent else {replay.BACKUPS_CHECK})
+
+
+@pytest.mark.parametrize(
+    ("size_bytes", "lvc", "seconds_after_save", "is_right"),
+    [
+        (2_000, 2, 1, True),
+        (2_000, 1, 1, False),
+        (2_000, 2, -1, False),
+        (rules.WORLD_BYTES_MIN, 1, 1, True),
+        (rules.WORLD_BYTES_MIN, 1, 3, False),
+        (rules.WORLD_BYTES_MIN, 2, -1, False),
+    ],
+)
+def test_read_at_a_time_is_never_later_and_earlier_only_for_a_world(size_bytes, lvc, seconds_after_save, is_right):
+    game = Game(size_bytes)
+    game.play("a")
+    save = game.record.moves[game.versions["a"][1]["move"]]
+    at = (save.op.returned if seconds_after_save > 0 else save.played_at) + seconds_after_save
+    game.record.past_reads.append(PastRead("a", at, game.observation("a", lvc)))
+    assert game.failed_checks() == (set() if is_right else {replay.MOMENTS_CHECK})
+
+
+@pytest.mark.parametrize(("reported_lvc", "is_right"), [(2, True), (2 + RECOVERY_COUNTER_JUMP, True), (1, False)])
+def test_snapshot_must_have_the_content_of_its_version(reported_lvc, is_right):
+    game = Game()
+    game.play("a")
+    observation = game.observation("a", 2)
+    observation.lvc = reported_lvc
+    game.record.snapshot_reads.append(observation)
+    assert game.failed_checks() == (set() if is_right else {replay.SNAPSHOTS_CHECK})

@@ -1,0 +1,36 @@
+"""The two extents of the game day: all events, or only the faults that endanger the history."""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+from lastgood_server.chaos.game_day.backups import RUNS_KEPT
+
+
+class Plan(NamedTuple):
+    """Selects the events of each round, and the amount of traffic and checking."""
+
+    faults: tuple[str, ...]
+    has_maintenance: bool  # a partition, and the replacement of all members
+    has_deploys: bool
+    repeats_backups: bool  # until the last round has ended
+    backups_min: int
+    slowdown: int  # multiplies the pauses of the clients, and divides the number of samples that a check requires
+
+
+COMPLETE_PLAN: Final = Plan(
+    faults=("leader kill", "leader kill", "kill of all", "repeated kills", "full disk"),
+    has_maintenance=True,
+    has_deploys=True,
+    repeats_backups=True,
+    backups_min=RUNS_KEPT + 1,
+    slowdown=1,
+)
+HISTORY_PLAN: Final = Plan(
+    faults=("kill of all", "repeated kills", "full disk"),
+    has_maintenance=False,
+    has_deploys=False,
+    repeats_backups=False,
+    backups_min=1,
+    slowdown=5,
+)
