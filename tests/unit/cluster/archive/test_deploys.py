@@ -14,7 +14,6 @@ from lastgood_server.node.log.levels import PROTECTED_DEPLOYS
 from tests.unit.cluster.archive import members as members_module
 from tests.unit.cluster.archive.members import COMPLETE, DAY_S, ROOMS, WORLD
 
-pytestmark = pytest.mark.promise(of="history")
 CAPACITY_BYTES = 4 << 20
 FILLER = {"filler": 100_000}
 
@@ -99,6 +98,7 @@ def test_overlapping_periods_are_merged():
     assert [(period.since_ms / MINUTE_MS, period.until_ms / MINUTE_MS) for period in periods] == [(90, 170), (171, 211)]
 
 
+@pytest.mark.promise(of="history")
 async def test_changes_around_a_deploy_are_thinned_only_when_they_expire(service_of):
     service = service_of()
     before_ms = await service.play(20)
