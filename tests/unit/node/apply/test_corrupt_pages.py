@@ -144,7 +144,7 @@ def test_random_corruption_does_not_change_the_replicated_state(tmp_path, seed):
         return answer
 
     node._apply = apply
-    for step in range(120):
+    for step in range(180):
         rotter.repair()
         known = rotter.slots()
         for heap, slot in rng.sample(known, min(len(known), rng.choice([0, 2, 30]))):
