@@ -1,0 +1,67 @@
+"""The file that marks a data directory as a cluster save. This module owns its format (format.md, "Save marker").
+
+The marker is written before any other file of a save and is never removed, so no node starts on a save, not even on an
+incomplete one.
+"""
+
+from __future__ import annotations
+
+import posixpath
+from typing import Final, Literal
+
+import msgspec
+from isal.isal_zlib import crc32
+
+from lastgood_server.wal.checks import Corrupt
+from lastgood_server.wal.disk import Disk, install_file
+
+MARKER_FILE: Final = "cluster-save"
+
+
+class ArchiveLimits(msgspec.Struct, frozen=True):
+    """The limits of a node's archive. `capacity_bytes` is 0 if the node has no archive."""
+
+    capacity_bytes: int
+    changes_ms: int
+    age_ms_max: int | None = None
+
+
+class SaveMarker(msgspec.Struct, frozen=True, kw_only=True):
+    """Describes a save. `completed_ms` is 0 until a run has completed, and does not change during a later run."""
+
+    version: Literal[1] = 1
+    cluster_key: str  # the unique key of the saved cluster (node/tables/lineage.py)
+    archive: ArchiveLimits  # the most generous limits among the saved cluster's members
+    completed_index: int = 0  # the log index of the state that the last complete run verified
+    completed_ms: int = 0  # the time at which that run ended
+
+
+def is_save(disk: Disk, directory: str) -> bool:
+    return disk.exists(posixpath.join(directory, MARKER_FILE))
+
+
+def read_marker(disk: Disk, directory: str) -> SaveMarker | None:
+    """Returns None if the directory is not a save. Raises Corrupt."""
+    path = posixpath.join(directory, MARKER_FILE)
+    try:
+        file = disk.open(path)
+    except FileNotFoundError:
+        return None
+    try:
+        content = file.pread(file.size(), 0)
+    finally:
+        file.close()
+    body, _, checksum_line = content.partition(b"\n")
+    expected_checksum = b"%08x" % crc32(body)
+    if checksum_line.strip() != expected_checksum:
+        raise Corrupt(path, len(body) + 1, expected_checksum.decode(), checksum_line.strip().decode(errors="replace"))
+    try:
+        return msgspec.json.decode(body, type=SaveMarker)
+    except (msgspec.MsgspecError, UnicodeDecodeError) as error:
+        raise Corrupt(path, 0, "a save marker of version 1", str(error)) from error
+
+
+def write_marker(disk: Disk, directory: str, marker: SaveMarker) -> None:
+    """Replaces the marker atomically and durably."""
+    body = msgspec.json.encode(marker)
+    install_file(disk, posixpath.join(directory, MARKER_FILE), body + b"\n%08x\n" % crc32(body))
