@@ -16,6 +16,8 @@ ANCESTORS_MAX: Final = 16
 # A recovery adds this to each counter. At a million increments per second, it covers twelve days of lost changes.
 # JSON's largest exact integer, 2^53, allows 8,191 such jumps.
 RECOVERY_COUNTER_JUMP: Final = 1 << 40
+# A restore moves the epoch counter to a random offset in the first half of a block, which leaves the rest for its use.
+RESTORE_EPOCH_OFFSET_LIMIT: Final = RECOVERY_COUNTER_JUMP // 2
 
 
 def recovery_count(counter_value: int) -> int:

@@ -390,6 +390,10 @@ class RandomLog:
     def rare(self) -> ops.LogOperation:
         others = (ops.Tick(), ops.OpenSessionOp(), ops.AbsenceOp("n1", 9_000), ops.PurgeOp())
         refound = ops.RefoundOp(f"cluster-{self.replay.index}", f"key-{self.replay.index}" * (self.registry.level >= 4))
+        if self.registry.level >= 9 and self.rng.random() < 0.5:
+            refound = ops.RestoreClusterOp(
+                refound.cluster_id, refound.key, self.rng.getrandbits(39), self.rng.random() < 0.5
+            )
         return self.maybe(refound, 0.05) or self.rng.choice(others)
 
     # ------------------------------------------------------------ operations of level 4

@@ -2,21 +2,26 @@
 
 from __future__ import annotations
 
+import pytest
+
 from lastgood_server.node.log.commands import (
     Configure,
     CreateSpaceOp,
     InitCluster,
     OpenSessionOp,
     RefoundOp,
+    RestoreClusterOp,
     RollbackOp,
+    RollbackSpacesOp,
     SessionRequestId,
     TakeSnapshotsOp,
     Tx,
 )
 from lastgood_server.node.log.levels import CLUSTER_LINEAGE
+from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.log.members import Configuration, MemberRecord
 from lastgood_server.node.log.results import NoResult, Refusal, RollbackDone, SessionDone, SnapshotsDone, TxDone
-from lastgood_server.node.tables.lineage import ANCESTORS_MAX, RECOVERY_COUNTER_JUMP
+from lastgood_server.node.tables.lineage import ANCESTORS_MAX, RECOVERY_COUNTER_JUMP, RESTORE_EPOCH_OFFSET_LIMIT
 from tests.unit.node.durable import DurableNode
 from tests.unit.node.rig import Rig
 
@@ -99,3 +104,37 @@ def test_recovery_below_the_lineage_level_records_no_ancestors() -> None:
     rig.one(RefoundOp("games-2"))
     registry = rig.machine.registry
     assert registry.cluster_key not in (before, None) and registry.lineage.ancestors == ()
+
+
+def test_restore_moves_the_epoch_to_its_offset_in_the_next_block() -> None:
+    rig = Rig()
+    rig.one(CreateSpaceOp("a"))
+    rig.one(write(b"one"))
+    for count, offset in enumerate((RESTORE_EPOCH_OFFSET_LIMIT - 1, 5), 1):
+        rig.one(RestoreClusterOp(f"games-{count}", f"key-{count}", offset))
+        space = rig.machine.space("a")
+        assert (space.epoch, space.lvc) == (count * RECOVERY_COUNTER_JUMP + offset, count * RECOVERY_COUNTER_JUMP + 1)
+
+
+def test_copy_of_a_recovered_cluster_has_no_ancestors() -> None:
+    rig = Rig()
+    rig.one(FIRST)
+    rig.one(RestoreClusterOp("games-2", "second"))
+    assert len(rig.machine.cluster_reader.lineage_keys()) == 2
+    rig.one(RestoreClusterOp("staging", "third", is_copy=True))
+    assert rig.machine.cluster_reader.lineage_keys() == ["third"]
+
+
+@pytest.mark.parametrize("recovery", [RefoundOp("new", "key"), RestoreClusterOp("new", "key", 12_345)])
+def test_pending_bulk_rollback_does_not_bring_back_an_old_epoch(recovery: RefoundOp) -> None:
+    rig = Rig(limits=StateLimits(update_spaces_max=2))
+    names = [f"room-{number}" for number in range(600)]
+    rig.apply(*map(CreateSpaceOp, names))
+    rig.one(TakeSnapshotsOp(prefix="room-", label="good"))
+    rig.apply(*(Tx(name, [(0, b"bad")]) for name in names))
+    rig.one(RollbackSpacesOp("@good", "room-"))
+    rig.one(recovery)
+    assert rig.machine.registry.bulk.pending
+    writes = rig.apply(*(Tx(name, [(0, b"n")]) for name in names))
+    assert {done.epoch for done in writes} == {rig.machine.registry.epoch_counter}
+    assert {rig.bytes_of(name) for name in names} == {b"n"}

@@ -55,6 +55,7 @@ from lastgood_server.node.log.commands import (
     Replacement,
     ReplacePartsOp,
     ReplaceSpacesOp,
+    RestoreClusterOp,
     RestoreSpaceOp,
     RollbackKvOp,
     RollbackOp,
@@ -161,6 +162,13 @@ def test_recovery_encoding_is_stable():
     raw = encode_command([recovery], stamp_ms=1, wall_ms=2)
     golden("command-recovery.bin", raw)
     assert decode_command(raw).operations == [recovery]
+
+
+def test_cluster_restore_encoding_is_stable():
+    restore = RestoreClusterOp("staging", "0123456789abcdef", epoch_offset=1 << 38, is_copy=True)
+    raw = encode_command([restore], stamp_ms=1, wall_ms=2)
+    golden("command-restore-cluster.bin", raw)
+    assert decode_command(raw).operations == [restore]
 
 
 def update_operations() -> bytes:
