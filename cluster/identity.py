@@ -81,11 +81,12 @@ def read(disk: Disk, directory: str, *, name: str = IDENTITY_FILE) -> Identity |
 
 def rename_cluster(disk: Disk, directory: str, identity: Identity, cluster_id: str) -> None:
     """Assigns the directory to a new cluster. It keeps its journal and incarnation."""
-    install_file(
-        disk,
-        posixpath.join(directory, IDENTITY_FILE),
-        _encode(Identity(cluster_id, identity.node_id, identity.incarnation)),
-    )
+    install(disk, directory, Identity(cluster_id, identity.node_id, identity.incarnation))
+
+
+def install(disk: Disk, directory: str, identity: Identity) -> None:
+    """Writes the identity atomically and durably."""
+    install_file(disk, posixpath.join(directory, IDENTITY_FILE), _encode(identity))
 
 
 def stage(disk: Disk, directory: str, *, cluster_id: str, node_id: str) -> Identity:

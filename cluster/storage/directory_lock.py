@@ -33,21 +33,26 @@ class FolderBusy(Exception):
 
 
 class DirectoryLock:
-    """An exclusive lock on a data directory, held from `take` until `release` or the end of the process."""
+    """A lock on a data directory, held from `take` until `release` or the end of the process."""
 
     def __init__(self, directory: Path, fd: int) -> None:
         self._directory = directory
         self._fd = fd
 
     @classmethod
-    def take(cls, directory: str | os.PathLike[str]) -> DirectoryLock:
-        """Locks an existing directory. Raises FolderBusy, or OSError if the lock file cannot be created."""
+    def take(cls, directory: str | os.PathLike[str], *, shared: bool = False) -> DirectoryLock:
+        """Locks an existing directory. Raises FolderBusy, or OSError if the lock file cannot be created.
+
+        A `shared` lock excludes only writers, and needs no write access. It raises FileNotFoundError instead of
+        creating the lock file.
+        """
         path = Path(directory).resolve()
         if str(path) in _locked_directories:
             raise FolderBusy(path, os.getpid())
-        fd = os.open(path / LOCK_NAME, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        access = os.O_RDONLY if shared else os.O_RDWR | os.O_CREAT
+        fd = os.open(path / LOCK_NAME, access | os.O_CLOEXEC, 0o600)
         try:
-            fcntl.lockf(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            fcntl.lockf(fd, (fcntl.LOCK_SH if shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
         except OSError as error:
             pid = _query_holder_pid(fd)
             os.close(fd)

@@ -1,0 +1,15 @@
+"""`lastgood cluster`: groups the commands that save and restore a whole cluster."""
+
+from __future__ import annotations
+
+import click
+
+from lastgood_server.tools.cli.cluster.restore import restore
+
+
+@click.group(epilog="\b\nExample:\n  lastgood cluster restore /srv/save --data /var/lib/lastgood --as games-2")
+def cluster() -> None:
+    """Save and restore a whole cluster, with its snapshots and history."""
+
+
+cluster.add_command(restore)
