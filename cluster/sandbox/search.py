@@ -55,6 +55,12 @@ class LastGoodSearch:
             last_index = index
             last_content = content
 
+            if step.lvc in job.required_bad_lvcs:
+                self.waypoints[index] = content
+                pending_groups = dict.fromkeys(judge.bad_groups(content, pending_groups), True)
+                if not pending_groups:
+                    break
+                continue
             if index < job.examined_count:  # judging these again could use up the time of every task
                 good_groups = [
                     groups[position]
@@ -62,7 +68,7 @@ class LastGoodSearch:
                     if groups[position] in pending_groups
                 ]
             else:
-                good_groups = judge.good_groups(content, pending_groups) if job.is_in_effect(step.lvc) else []
+                good_groups = judge.good_groups(content, pending_groups) if job.may_be_good(step.lvc) else []
             if not good_groups:
                 continue
             self.good_groups_by_lvc[step.lvc] = [positions[group] for group in good_groups]

@@ -50,8 +50,8 @@ def undoes_groups(request: PostRollbacks) -> bool:
 class GroupedRollback:
     """Starts or resumes one rollback in groups.
 
-    `moment_as_typed` is the moment as the caller wrote it, such as "10m ago". Unlike the resolved time, it is the same
-    when a command is rerun.
+    `moment_as_typed` is the moment or the period as the caller wrote it, such as "10m ago". Unlike the resolved time,
+    it is the same when a command is rerun.
     """
 
     def __init__(
@@ -69,7 +69,8 @@ class GroupedRollback:
         self._group_size = group_size
         self._on_progress = on_progress
         self._records = RecordStore(Keys(store))
-        command = (replace(request, at=UNSET, idempotency_key=None, dry_run=False), moment_as_typed)
+        without_times = replace(request, at=UNSET, since=UNSET, until=UNSET)
+        command = (replace(without_times, idempotency_key=None, dry_run=False), moment_as_typed)
         self._request_digest = sha256(msgspec.json.encode(command)).hexdigest()[:32]
         self._unknown_path_errors: list[NotFound] = []  # from groups in which no space has the requested path
 
@@ -120,6 +121,8 @@ class GroupedRollback:
             started_ms=now_ms,
             updated_ms=now_ms,
             groups=groups,
+            since=request.since,
+            until=request.until,
         )
         await self._divide(record)
         for old_record in records[: 1 - RECORDS_MAX]:
@@ -219,6 +222,8 @@ class GroupedRollback:
             self._request,
             to=group.to or self._request.to,
             at=record.at or UNSET,
+            since=record.since,
+            until=record.until,
             group=UNSET if group.is_whole_label else RollbackGroup(group.after, group.until, record.started_ms),
             reason=f"{(self._request.reason or '')[:REASON_CHARS_MAX]} {record.next_history_tag}".lstrip(),
             idempotency_key=self._store.idempotency_key() if self._request.dry_run else record.next_idempotency_key,
@@ -252,6 +257,7 @@ class GroupedRollback:
             seen=counts.get("seen", 0),
             earlier=counts.get("earlier", UNSET),
             incomplete=counts.get("incomplete", UNSET),
+            unexamined=counts.get("unexamined", UNSET),
             at_most=True if "at_most" in counts else UNSET,
             authors_complete=False if "writes" in counts else UNSET,
             one_sided_complete=False if "one_sided" in counts else UNSET,
@@ -272,7 +278,9 @@ class GroupedRollback:
 
 
 def _counts_to_record(result: SpacesRolledBack) -> dict[str, int]:
-    counts = {name: getattr(result, name) for name in ("changed", "writes", "seen", "earlier", "incomplete", "at_most")}
+    names = ("changed", "writes", "seen", "earlier", "incomplete", "at_most", "unexamined")
+    counts = {name: getattr(result, name) for name in names}
+    counts["approximate"] = len(result.approximate or ())
     counts["skipped"] = len(result.without or ())
     counts["one_sided"] = bool(result.one_sided) or result.one_sided_complete is False
     return {name: int(count) for name, count in counts.items() if count}
@@ -285,4 +293,6 @@ def _resume_notice(record: Record) -> str:
     notice = f"This resumes an interrupted rollback{target} at group {record.completed + 1}."
     if skipped_count := sum(group.counts.get("skipped", 0) for group in record.groups):
         notice += f" Spaces that the earlier groups skipped, which are not listed here: {skipped_count}."
+    if approximate_count := sum(group.counts.get("approximate", 0) for group in record.groups):
+        notice += f" Spaces with thinned history, for which the earlier groups are approximate: {approximate_count}."
     return notice

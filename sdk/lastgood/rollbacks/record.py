@@ -10,7 +10,7 @@ from contextlib import suppress
 from typing import Final, Literal
 
 import msgspec
-from msgspec import Struct
+from msgspec import UNSET, Struct, UnsetType
 
 from lastgood.errors import Conflict, Forbidden
 from lastgood.keys import Keys
@@ -50,6 +50,8 @@ class Record(Struct):
     is_in_flight: bool = False
     refusals: int = 0  # the number of requests that the cluster has refused
     is_undone: bool = False
+    since: str | UnsetType = UNSET  # the resolved period, if the request has one
+    until: str | UnsetType = UNSET
 
     @property
     def undo_label(self) -> str:

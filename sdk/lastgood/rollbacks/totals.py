@@ -11,6 +11,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from lastgood.answers import Overwritten, SpacesRolledBack
+from lastgood.rollbacks.caveats import with_caveats
 from lastgood.states.migration_count import ROLLBACK_WARNING
 
 OTHER_AUTHORS_MAX: Final = 1_000
@@ -27,9 +28,9 @@ def sum_results(results: Sequence[SpacesRolledBack]) -> SpacesRolledBack:
         return [value for result in results if (value := getattr(result, field)) is not UNSET]
 
     totals: dict[str, Any] = {}
-    for field in ("changed", "writes", "made", "restored", "earlier", "seen", "incomplete"):
+    for field in ("changed", "writes", "made", "restored", "earlier", "seen", "incomplete", "unexamined"):
         totals[field] = sum(values(field)) if values(field) else UNSET
-    for field in ("deleted", "spaces", "without", "writers", "one_sided"):
+    for field in ("deleted", "spaces", "without", "writers", "one_sided", "approximate"):
         totals[field] = list(chain(*values(field))) if values(field) else UNSET
     for field in ("at_most", "only", "one_sided_complete", "authors_complete"):
         totals[field] = next(iter(values(field)), UNSET)
@@ -55,7 +56,7 @@ def sum_results(results: Sequence[SpacesRolledBack]) -> SpacesRolledBack:
     } or UNSET
     totals["notice"] = _combined_notice(values("notice")) or UNSET
     totals["paused_ms"] = max(values("paused_ms"), default=UNSET)
-    return replace(results[0], **totals)
+    return with_caveats(replace(results[0], **totals))
 
 
 def _combined_notice(notices: list[str]) -> str:
