@@ -5,16 +5,22 @@ import { createHash } from 'node:crypto';
 import { isDeepStrictEqual } from 'node:util';
 import { Async } from 'boardgame.io/dist/cjs/internal.js';
 
+// The stored state from which a move was computed. The reducer copies this property, and JSON omits it.
+const FETCHED_STATE = Symbol('fetched state');
+
 export class LastgoodStorage extends Async {
   #client;
   #prefix;
+  #replay;
   // Metadata as it was fetched. The key is its `players` object, which survives the framework's shallow copies.
   #fetchedMetadata = new WeakMap();
 
-  constructor(client, { prefix = 'match-' } = {}) {
+  // `replay(state, log)` applies a move again if a repair has changed the match while the move was in flight.
+  constructor(client, { prefix = 'match-', replay } = {}) {
     super();
     this.#client = client;
     this.#prefix = prefix;
+    this.#replay = replay;
   }
 
   // Makes the server fail at startup if the address or the token is wrong.
@@ -27,17 +33,24 @@ export class LastgoodStorage extends Async {
     });
   }
 
-  async setState(id, state, deltalog) {
+  async setState(id, { [FETCHED_STATE]: fetchedState, ...state }, deltalog = []) {
     await this.#change(id, (match) => {
       // The framework computed this move from an earlier fetch. Saving it after a rollback would restore the bad state.
-      const baseStateId = deltalog?.[0]?._stateID;
+      const baseStateId = deltalog[0]?._stateID;
       const storedStateId = match.state?._stateID;
       if (baseStateId !== undefined && storedStateId !== undefined && baseStateId !== storedStateId) {
         console.warn(`match ${id}: discarded a move from state ${baseStateId}, because the stored state is ${storedStateId}`);
         return;
       }
-      match.state = state;
-      match.log.push(...deltalog ?? []);
+      // A repair keeps the state ID, so only the content reveals it.
+      const wasRepaired = fetchedState !== undefined && fetchedState !== JSON.stringify(match.state);
+      const result = wasRepaired ? this.#replay?.(match.state, deltalog) : { state, log: deltalog };
+      if (!result?.state) {
+        console.warn(`match ${id}: discarded a move, because the match was repaired`);
+        return;
+      }
+      match.state = result.state;
+      match.log.push(...result.log);
     });
   }
 
@@ -52,6 +65,7 @@ export class LastgoodStorage extends Async {
   async fetch(id, requestedFields) {
     const match = await this.#withRoom(id, { create: false }, (room) => room.load());
     if (!match) return {};
+    if (match.state) match.state[FETCHED_STATE] = JSON.stringify(match.state);
     const { metadata } = match.lobby;
     if (metadata?.players) this.#fetchedMetadata.set(metadata.players, structuredClone(metadata));
     return Object.fromEntries(Object.entries({ ...match, metadata }).filter(([field]) => requestedFields[field]));

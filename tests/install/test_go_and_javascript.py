@@ -7,8 +7,10 @@ import os
 import re
 import shutil
 import subprocess
+import sys
 import tomllib
 from contextlib import contextmanager
+from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
@@ -133,9 +135,9 @@ def node_process(*arguments: str, **options):
 
 
 @contextmanager
-def game_server():
+def game_server(*node_options: str):
     (port,) = free_ports(1)
-    with node_process("server.mjs", str(port)) as server:
+    with node_process(*node_options, "server.mjs", str(port)) as server:
         until(lambda: server.poll() is not None or listens(port), "the game server did not start")
         assert server.poll() is None
         yield f"http://{HOST}:{port}"
@@ -169,3 +171,75 @@ def test_boardgame_io_stores_every_move_across_a_leader_failure(cluster, monkeyp
         assert [action["payload"]["args"][0] for action in actions if action["type"] == "MAKE_MOVE"] == result["moves"]
         assert lobby[result["matchID"]]["gameover"] == {"winner": result["winner"]}
         assert [player["name"] for player in lobby[result["matchID"]]["players"]] == ["bot 0", "bot 1"]
+
+
+def stones_taken(match: dict) -> list[int]:
+    return [entry["action"]["payload"]["args"][0] for entry in match["log"] if entry["action"]["type"] == "MAKE_MOVE"]
+
+
+@needs("node", "npm")
+def test_boardgame_io_matches_are_repaired_by_replaying_their_moves(cluster, monkeypatch):
+    monkeypatch.chdir("../checkout/examples/boardgame_io")
+    run("npm", "ci")
+    preload = "--import", "./" + Path(shutil.copy(HERE / "boardgame_incident.mjs", ".")).name
+    url = cluster.endpoints[0]
+    faulty, last_turn = Path("faulty"), Path("last-turn")
+
+    def repair(name, since, *options):
+        arguments = "--prefix", "match-", "--since", since, "--ignore-deleted", "--run", "node repair.mjs", "--json"
+        command = [Path(sys.executable).with_name("lastgood"), "repair", name, *arguments, *options]
+        result = subprocess.run(command, stdout=subprocess.PIPE, check=False)
+        report = json.loads(result.stdout)
+        assert (result.returncode, report["warnings"]) == (int(bool(report["left"])), [])
+        return report
+
+    def play_to_the_end(server):
+        results = map(json.loads, run("node", "bots.mjs", server, "3").splitlines())
+        names = {f"match-{result['matchID']}" for result in results}
+
+        def is_stored(match):
+            return "gameover" in match["state"]["ctx"] and "gameover" in match["lobby"]["metadata"]
+
+        until(lambda: all(is_stored(states(url)[name]) for name in names), "the last moves were not stored")
+        return names
+
+    def play_until(turn):
+        last_turn.write_text(str(turn))
+        until(lambda: [len(stones_taken(match)) for match in states(url).values()].count(turn) == 10, "the bots stall")
+
+    last_turn.write_text("0")
+    with (
+        game_server(*preload) as server,
+        node_process(*preload, "bots.mjs", server, "10", stdout=subprocess.PIPE) as bots,
+    ):
+        healthy_names = play_to_the_end(server)
+        play_until(2)
+        since = datetime.now(UTC).isoformat()
+        report = repair("healthy", "lvc:0", "--dry-run")
+        assert (report["seen"], report["changed"], report["left"]) == (13, [], {})
+
+        faulty.touch()
+        play_until(6)
+        overlong_names = play_to_the_end(server)  # 40 moves each, which the correct rules do not allow
+        faulty.unlink()
+        damaged = states(url)
+        live_names = damaged.keys() - healthy_names - overlong_names
+        damaged_names = sorted(name for name in live_names if sum(stones_taken(damaged[name])[2:]) > 4)
+
+        last_turn.write_text("12")  # the bots play during the repair, but cannot yet take all 40 stones
+        report = repair("take", since)
+        assert damaged_names and report["changed"] == damaged_names
+        assert report["left"].keys() == overlong_names
+        assert all("has become illegal" in reason for reason in report["left"].values())
+
+        last_turn.write_text("40")
+        results = [json.loads(line) for line in bots.communicate(timeout=300)[0].splitlines()]
+        assert {f"match-{result['matchID']}" for result in results} == live_names
+        until(lambda: all("gameover" in match["state"]["ctx"] for match in states(url, "match-").values()), "no end")
+
+    matches = states(url, "match-")
+    for result in results:
+        moves = stones_taken(matches[f"match-{result['matchID']}"])
+        assert (moves, sum(moves), result["winner"]) == (result["moves"], 40, str((len(moves) - 1) % 2))
+    for name in healthy_names | overlong_names:
+        assert (matches[name]["state"], matches[name]["log"]) == (damaged[name]["state"], damaged[name]["log"])

@@ -61,6 +61,42 @@ def test_deleted_rooms_get_back_all_their_progress(started, tmp_path):
         assert [room.state for room in store.states("room-")] == [state("dabc", 41), state("zxy", 40)]
 
 
+GAME = """
+class IllegalRequest(Exception):
+    pass
+
+def handle(state, request):
+    if state["gold"] + request["gold"] < 0:
+        raise IllegalRequest("not enough gold")
+    state["gold"] += request["gold"]
+"""
+
+
+def test_replay_corrects_old_and_new_rooms_and_skips_those_that_it_cannot_replay(started, tmp_path, capfd):
+    cluster = started()
+    (tmp_path / "game.py").write_text(GAME)
+    with lastgood.sync.connect(cluster.endpoints) as store:
+        for name in ("old", "overspent", "edited", "closed"):
+            store.put(f"room-{name}", {"gold": 10})
+        since = moment(store)
+        store.put("room-new", {"gold": 0})
+        for name, price in {"old": 5, "new": 5, "overspent": 50, "edited": 5, "closed": 5}.items():
+            room = store.space(f"room-{name}")
+            gold = room.load()["gold"] + 100  # ten times the reward
+            room.save({"gold": gold, "request": {"id": 1, "gold": 10}})
+            room.save({"gold": gold - price, "request": {"id": 2, "gold": -price}})
+        store.put("room-edited", store.space("room-edited").load() | {"gold": 7})
+        store.space("room-closed").delete()
+        with pytest.raises(subprocess.CalledProcessError):
+            follow_recipe("Replay the requests", cluster, tmp_path, since, "")
+        golds = {room.space: room.state["gold"] for room in store.states("room-")}
+    assert golds == {"room-old": 15, "room-new": 5, "room-overspent": 60, "room-edited": 7}
+    assert re.findall(r"left: (\S+): a (request|save)", capfd.readouterr().out) == [
+        ("room-edited", "save"),
+        ("room-overspent", "request"),
+    ]
+
+
 def test_duplicates_are_removed_after_they_were_traded_onwards(started, tmp_path):
     cluster = started()
     with lastgood.sync.connect(cluster.endpoints) as store:
