@@ -166,6 +166,19 @@ class Sampler:
         self._reset_if_replaced()
         return self._cache.get(uid)
 
+    async def large_states(self) -> list[StateRef]:
+        """Returns the current state of every space that is large enough to be sampled."""
+        await self._wait_until_readable()
+        registry = self._registry
+        states = []
+        for uid in sorted(await self._larger_than(self._exact_bytes_max, registry.spaces.sorted_uids[:])):
+            while registry.spaces.materialize_table_batch(uid):
+                await self._wait_until_readable(yield_first=True)
+            if (space := registry.metadata_of(uid)) is not None and not is_receiving(space.name):
+                state = at_time.current_state_ref(registry, space, log_time_ms(self._machine))
+                states.append(self._with_creation_time(space, state))
+        return states
+
     @property
     def sampled_until_ms(self) -> int:
         """The log time up to which every change has been sampled. It does not advance during a pass."""

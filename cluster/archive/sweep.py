@@ -13,14 +13,14 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Iterable
+from contextlib import AbstractContextManager
 from functools import partial
 from itertools import product
-from typing import Any, Final, TypeVar
+from typing import Any, Final, Protocol, TypeVar
 
 from lastgood_server.cluster.archive import messages
 from lastgood_server.cluster.archive.archivist import Archivist
-from lastgood_server.cluster.archive.peers import PeerHistory
 from lastgood_server.cluster.telemetry.logs import get_log
 from lastgood_server.cluster.transfer.rate_limit import TokenBucket
 from lastgood_server.node.archive import run_copy
@@ -39,6 +39,19 @@ THINNING_POLL_S: Final = 0.2  # polling interval while an oversized archive is b
 T = TypeVar("T")
 
 
+class HistorySources(Protocol):
+    """The members from which gaps are filled; see `PeerHistory`."""
+
+    copied_bytes: int
+
+    @property
+    def members(self) -> list[str]: ...
+
+    async def query(self, peer: str, query: messages.Query) -> Any: ...
+
+    def storing_copy(self, uids: Iterable[int]) -> AbstractContextManager[None]: ...
+
+
 class SweepInterrupted(Exception):
     """The archive cannot store anything now, or a gap has appeared that the peers may not have reached yet."""
 
@@ -53,7 +66,7 @@ class Sweep:
     def __init__(
         self,
         archivist: Archivist,
-        peers: PeerHistory,
+        peers: HistorySources,
         bucket: TokenBucket,
         required_index: int,
         now_ms: int,

@@ -1,4 +1,4 @@
-"""The file that marks a data directory as a cluster save. This module owns its format (format.md, "Save marker").
+"""The file that marks a data directory as a cluster save. This module owns its format (format.md, "Small files").
 
 The marker is written before any other file of a save and is never removed, so no node starts on a save, not even on an
 incomplete one.
@@ -12,6 +12,7 @@ from typing import Final, Literal
 import msgspec
 from isal.isal_zlib import crc32
 
+from lastgood_server.cluster.identity import WrongFolder
 from lastgood_server.wal.checks import Corrupt
 from lastgood_server.wal.disk import Disk, install_file
 
@@ -38,6 +39,15 @@ class SaveMarker(msgspec.Struct, frozen=True, kw_only=True):
 
 def is_save(disk: Disk, directory: str) -> bool:
     return disk.exists(posixpath.join(directory, MARKER_FILE))
+
+
+def refuse_save(disk: Disk, directory: str) -> None:
+    """Raises WrongFolder if the directory is a save. A node that ran on it would change it and claim a member's ID."""
+    if is_save(disk, directory):
+        raise WrongFolder(
+            f"{directory} is a cluster save, on which no node can run; create a node's data directory from it with "
+            "`lastgood cluster restore`"
+        )
 
 
 def read_marker(disk: Disk, directory: str) -> SaveMarker | None:

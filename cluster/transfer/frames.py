@@ -65,6 +65,8 @@ class FrameKind(enum.IntEnum):
     GET_REFS = 23  # requests chunks of undo records, with digests in place of whole pages
     REFS = 24
     HAVE_SPACES = 25  # lists the digests of the receiver's packed spaces before GET_MANIFEST
+    QUERY = 27  # a query of a cluster save (cluster/saving/messages.py)
+    RESPONSE = 28  # a part of the response, framed like a part of a manifest
 
 
 class PageCodec(enum.IntEnum):
@@ -101,6 +103,7 @@ class Welcome(msgspec.Struct, frozen=True, omit_defaults=True):
     codecs: tuple[str, ...] = ("raw", "lz4")
     pages_bytes: int = BASELINE_FRAME_BYTES  # the maximum size of the pages in one response
     takes_spaces: bool = False  # whether the sender supports HAVE_SPACES
+    takes_queries: bool = False  # whether the sender supports QUERY
 
 
 class GetManifest(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -140,8 +143,8 @@ class ReceiverProgress(msgspec.Struct, frozen=True, omit_defaults=True):
 class RefusedBody(msgspec.Struct, frozen=True):
     """The reason for a refusal.
 
-    `code` is `wrong_cluster`, `wrong_certificate`, `not_yet` (the sender cannot provide such a checkpoint now) or
-    `gone` (the receiver must request a new manifest).
+    `code` is `wrong_cluster`, `wrong_certificate`, `not_a_member` (for a query), `not_yet` (the sender cannot provide
+    such a checkpoint or response now) or `gone` (the receiver must request a new manifest).
     """
 
     code: str

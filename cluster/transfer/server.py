@@ -18,7 +18,7 @@ import numpy as np
 
 from lastgood_server.cluster.telemetry.logs import get_log
 from lastgood_server.cluster.threads import REAL_THREADS, Threads
-from lastgood_server.cluster.transfer.frames import InvalidTransferData
+from lastgood_server.cluster.transfer.frames import InvalidTransferData, RefusedBody
 from lastgood_server.cluster.transfer.pins import CheckpointPins
 from lastgood_server.cluster.transfer.registry import TransferRegistry
 from lastgood_server.cluster.transfer.session import ServingSession
@@ -40,6 +40,7 @@ HELLO_GRACE_S: Final = 1.0  # the time allowed for a handshake or a hello once a
 
 
 FindPages = Callable[[int, np.ndarray], list[bytes | None]]  # see `PageFinder.find`
+RespondToQuery = Callable[[str, bytes], bytes | RefusedBody]  # see `SaveServer.respond`
 
 
 class TransferServer:
@@ -68,6 +69,7 @@ class TransferServer:
         self._on_handshake_failed = on_handshake_failed
         self.source = source
         self.find_pages = find_pages
+        self.respond_to_query: RespondToQuery = lambda node, query: RefusedBody("not_yet", "it serves no queries")
         self.cluster_id = cluster_id
         self.node = node
         self.registry = registry

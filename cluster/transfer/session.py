@@ -1,7 +1,7 @@
 """The sender's side of one connection of a snapshot transfer or page repair.
 
 A session begins with exactly one HELLO. A manifest request then pins a checkpoint, after which the receiver may request
-its leaves, chunks and pages until it sends BYE. FIND_PAGES needs no checkpoint.
+its leaves, chunks and pages until it sends BYE. FIND_PAGES and QUERY need no checkpoint.
 
 The receiver keeps all progress that is needed to resume, so another node can take over if this one fails.
 
@@ -90,7 +90,9 @@ class ServingSession:
             self._connection.send(frames.encode_control(FrameKind.REFUSED, refusal))
             raise InvalidTransferData(refusal.detail)
         self._hello = hello
-        welcome = frames.Welcome(server.node, tuple(compression.CODEC_NAMES), frames.PAGES_BYTES_MAX, takes_spaces=True)
+        welcome = frames.Welcome(
+            server.node, tuple(compression.CODEC_NAMES), frames.PAGES_BYTES_MAX, takes_spaces=True, takes_queries=True
+        )
         self._connection.send(frames.encode_control(FrameKind.WELCOME, welcome))
         server.record_hello(self._connection)
 
@@ -135,6 +137,19 @@ class ServingSession:
         self._connection.send(
             frames.encode_frame(FrameKind.FOUND_PAGES, header.request, frames.encode_found_pages(pages))
         )
+
+    def _handle_query(self, header: Header, query: bytes) -> None:
+        if self._hello is None:
+            raise InvalidTransferData("received a query before a hello")
+        respond = partial(self._server.respond_to_query, self._hello.node, query)
+        response: bytes | frames.RefusedBody = self._run_with_keepalive(header.request, respond, name="transfer-query")
+        if isinstance(response, frames.RefusedBody):
+            self._refuse(response.code, response.detail)
+            return
+        for offset in range(0, len(response), frames.BASELINE_FRAME_BYTES):
+            part = response[offset : offset + frames.BASELINE_FRAME_BYTES]
+            body = frames.encode_manifest_part(len(response), offset, part)
+            self._connection.send(frames.encode_frame(FrameKind.RESPONSE, header.request, body))
 
     def _handle_have_spaces(self, header: Header, digests: bytes) -> None:
         if len(self._space_digests) + len(digests) > frames.SPACES_BYTES_MAX:
@@ -334,6 +349,7 @@ _DECODERS: Final[Mapping[FrameKind, Callable[[bytes], Any]]] = {
     FrameKind.GET_REFS: frames.decode_chunk_requests,
     FrameKind.FIND_PAGES: frames.decode_repair_requests,
     FrameKind.HAVE_SPACES: bytes,
+    FrameKind.QUERY: bytes,
 }
 _HANDLERS: Final[dict[FrameKind, Callable[[ServingSession, Header, Any], None]]] = {
     FrameKind.HELLO: ServingSession._handle_hello,
@@ -345,6 +361,7 @@ _HANDLERS: Final[dict[FrameKind, Callable[[ServingSession, Header, Any], None]]]
     FrameKind.GET_REFS: ServingSession._send_chunks,
     FrameKind.GET_PAGES: ServingSession._send_pages,
     FrameKind.FIND_PAGES: ServingSession._handle_find_pages,
+    FrameKind.QUERY: ServingSession._handle_query,
     FrameKind.TELL: ServingSession._handle_progress,
     FrameKind.PING: ServingSession._handle_ping,
     FrameKind.BYE: ServingSession._handle_bye,

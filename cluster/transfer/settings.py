@@ -49,3 +49,4 @@ class TransferContext(msgspec.Struct, frozen=True):
     tls: ssl.SSLContext | None = None
     threads: Threads = REAL_THREADS
     sockets: Sockets = REAL_SOCKETS
+    purpose: str = "install"  # shown in the lists of transfers

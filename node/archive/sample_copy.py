@@ -93,13 +93,11 @@ def newest_unsampled_range(samples: SamplesDatabase, gap: Gap) -> Gap | None:
     is_covered = chain_start_lvc <= gap.low and (before is None or before.lvc > gap.low)
     if after is None or is_covered:
         return None
-    return Gap(
-        uid,
-        NO_OLDER_SAMPLE if before is None else before.lvc,
-        after.lvc,
-        before.until_ms if before else 0,
-        after.created_ms,
-    )
+    if before is not None:
+        return Gap(uid, before.lvc, after.lvc, before.until_ms, after.created_ms)
+    if gap.low > 0:  # older samples are missing only if another gap says so
+        return Gap(uid, gap.low, after.lvc, gap.since_ms, after.created_ms)
+    return Gap(uid, NO_OLDER_SAMPLE, after.lvc, 0, after.created_ms)
 
 
 def has_delta_across(samples: SamplesDatabase, unsampled: Gap) -> bool:
@@ -151,6 +149,33 @@ def add_bridge(samples: SamplesDatabase, newer: StateRef, older: StateRef, offer
         return False
     _insert_rows(samples, newer.uid, LARGE_DELTA_CODE if is_large else offer.tier, [[delta]])
     return True
+
+
+def join_chains(samples: SamplesDatabase, newer: StateRef, older: StateRef, until_ms: int) -> None:
+    """Joins the chain that begins with `newer` to the one that ends with `older`, which was current until `until_ms`.
+
+    The joined chain needs only one anchor. Nothing changes if the delta exceeds the disk budget or a page is corrupt.
+    """
+    uid = newer.uid
+    _, oldest_sample = lookup.samples_around_version(samples, uid, newer.lvc - 1)
+    newer_head = samples.find_chain_head(uid, "lvc >= ? ORDER BY lvc", newer.lvc)
+    older_head = samples.find_chain_head(uid, "lvc = ?", older.lvc)
+    if oldest_sample is None or newer_head is None:
+        return
+    newer = newer._replace(at_ms=oldest_sample.created_ms)
+    try:
+        delta, is_large = samples.compute_delta(newer, older, max(until_ms, older.at_ms))
+    except (CorruptSlot, DeltaTooLarge):
+        return
+    if older_head is not None:
+        if newer_head.anchor is not None:
+            samples.delete_former_anchor(uid, newer_head)
+        samples.execute(
+            "UPDATE head SET anchor = ? WHERE uid = ? AND lvc = ?", (older_head.anchor, uid, newer_head.lvc)
+        )
+        samples.execute("DELETE FROM head WHERE uid = ? AND lvc = ?", (uid, older.lvc))
+    _insert_rows(samples, uid, LARGE_DELTA_CODE if is_large else SECOND_TIER, [[delta]])
+    samples.merge_uncovered(uid)
 
 
 def add_rows(samples: SamplesDatabase, unsampled: Gap, offer: SampleOffer) -> bool:

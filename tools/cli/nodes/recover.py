@@ -10,6 +10,7 @@ import click
 from lastgood_server.cluster import identity as identities
 from lastgood_server.cluster.config import ConfigError, NodeConfig
 from lastgood_server.cluster.storage.directory_lock import DirectoryLock, FolderBusy
+from lastgood_server.cluster.storage.save_marker import is_save
 from lastgood_server.cluster.storage.startup_errors import FolderDamaged
 from lastgood_server.cluster.system import real_system
 from lastgood_server.node.log.levels import LEVEL
@@ -22,6 +23,7 @@ from lastgood_server.tools.cli.nodes.recover_storage import (
 )
 from lastgood_server.tools.cli.output import Output
 from lastgood_server.wal.checks import Corrupt, FailStop
+from lastgood_server.wal.disk import RealDisk
 
 
 @click.command(epilog="\b\nExample:\n  lastgood recover /var/lib/lastgood --as games-2")
@@ -38,6 +40,8 @@ def recover(directory: Path, cluster_id: str | None, yes: bool, as_json: bool) -
         raise click.UsageError(
             f"{directory} is not a node's data directory: it has no file `{identities.IDENTITY_FILE}`"
         )
+    if is_save(RealDisk(), str(directory)):
+        raise Failure(f"{directory} is a cluster save, which must not be modified; use `lastgood cluster restore`")
     new_id = cluster_id or f"recovered-{secrets.token_hex(4)}"
     try:
         lock = DirectoryLock.take(directory)

@@ -410,7 +410,7 @@ async def test_archive_errors_do_not_stop_node(tmp_path, monkeypatch):
         tried.append(1)
         raise OSError(f"no good, {len(tried)}")
 
-    world.archivist._maintain = world.archivist.sampler.tick = tick
+    world.archivist.maintain = world.archivist.sampler.tick = tick
     job = asyncio.ensure_future(world.archivist.run())
     async with asyncio.timeout(20):
         while len(tried) < 6:

@@ -1,0 +1,11 @@
+"""The errors with which a save ends. Their messages are for the user."""
+
+from __future__ import annotations
+
+
+class SaveFailed(Exception):
+    """The save cannot be completed. Everything that it has received so far is kept."""
+
+
+class ClusterUnavailable(SaveFailed):
+    """The members that the save needs have not responded in time."""

@@ -1,0 +1,101 @@
+"""A blocking connection over which a save sends queries to the bulk port of one member."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Final
+
+from lastgood_server.cluster.transfer import frames
+from lastgood_server.cluster.transfer.frames import FrameKind, InvalidTransferData, RefusedBody
+from lastgood_server.cluster.transfer.settings import PeerAddress, TransferContext
+from lastgood_server.cluster.transfer.wire import PeerSilent, TransferSocket, dial
+
+CONNECT_MS: Final = 2_000
+SILENCE_MS: Final = 5_000  # a member sends WAIT frames ten times per second while it prepares a response
+OLD_RELEASE: Final = RefusedBody("old_release", "it runs a release before 0.9.0")
+
+
+class Refused(Exception):
+    """Raised if a member declines a query. Unless the refusal `is_temporary`, a retry would be refused too."""
+
+    def __init__(self, refusal: RefusedBody) -> None:
+        super().__init__(refusal.detail)
+        self.is_temporary = refusal.code == "not_yet"
+
+
+class QueryLink:
+    """Sends one query at a time, and connects when necessary."""
+
+    def __init__(self, address: PeerAddress, context: TransferContext) -> None:
+        self.address = address
+        self._context = context
+        self._connection: TransferSocket | None = None
+
+    def request(self, query: bytes) -> bytes:
+        """Returns the member's response. Raises Refused, InvalidTransferData or OSError."""
+        if self._connection is not None:
+            try:
+                return self._exchange(query)
+            except PeerSilent:
+                raise
+            except OSError:
+                pass  # A member closes idle connections, so the query is repeated on a new one.
+        return self._exchange(query)
+
+    def close(self) -> None:
+        connection = self._connection
+        self._connection = None
+        if connection is not None:
+            with suppress(OSError):
+                connection.send(frames.encode_frame(FrameKind.BYE, 0))
+            connection.release()
+
+    def _exchange(self, query: bytes) -> bytes:
+        try:
+            connection = self._connection or self._connect()
+            connection.send(frames.encode_frame(FrameKind.QUERY, 0, query))
+            response = bytearray()
+            while True:
+                total_bytes, offset, part = frames.decode_manifest_part(_receive(connection, FrameKind.RESPONSE))
+                if offset != len(response):
+                    raise InvalidTransferData(f"a response continues at {offset} instead of {len(response)}")
+                response += part
+                if len(response) == total_bytes:
+                    return bytes(response)
+        except (Refused, InvalidTransferData, OSError):
+            self.close()
+            raise
+
+    def _connect(self) -> TransferSocket:
+        context = self._context
+        address = self.address
+        connection = self._connection = dial(
+            address.host,
+            address.port,
+            peer=address.id,
+            connect_ms=CONNECT_MS,
+            silence_ms=SILENCE_MS,
+            tls=context.tls,
+            sockets=context.sockets,
+        )
+        hello = frames.TransferHello(context.cluster_id, context.node, transfer="", purpose=context.purpose)
+        connection.send(frames.encode_control(FrameKind.HELLO, hello))
+        welcome = frames.decode_control(FrameKind.WELCOME, _receive(connection, FrameKind.WELCOME))
+        if not isinstance(welcome, frames.Welcome) or not welcome.takes_queries:
+            raise Refused(OLD_RELEASE)
+        return connection
+
+
+def _receive(connection: TransferSocket, expected_kind: FrameKind) -> bytes:
+    """Returns the body of the next frame other than WAIT. Raises Refused, InvalidTransferData or OSError."""
+    while True:
+        header = connection.receive_header()
+        body = bytes(connection.receive_body(header))
+        if header.kind is expected_kind:
+            return body
+        if header.kind is FrameKind.REFUSED and isinstance(
+            refusal := frames.decode_control(header.kind, body), RefusedBody
+        ):
+            raise Refused(refusal)
+        if header.kind is not FrameKind.WAIT:
+            raise InvalidTransferData(f"unexpected {header.kind.name} frame instead of {expected_kind.name}")

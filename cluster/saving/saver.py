@@ -1,0 +1,261 @@
+"""Runs one save: it finds the cluster, receives its state, copies its history, and verifies the result.
+
+Each step leaves a valid data directory and keeps what it has received, so the next run resumes an interrupted one. The
+state is replaced atomically. Until the history has caught up, the archive lists the changes in between as gaps.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import posixpath
+from collections.abc import Callable, Coroutine
+from contextlib import ExitStack
+from functools import partial
+from typing import Any, Final, Literal, NamedTuple
+
+from msgspec.structs import replace
+
+from lastgood_server.cluster.config import NodeConfig
+from lastgood_server.cluster.consensus.core import restart_log_at
+from lastgood_server.cluster.consensus.seams import Base
+from lastgood_server.cluster.saving import directory as save_directory
+from lastgood_server.cluster.saving.errors import ClusterUnavailable, SaveFailed
+from lastgood_server.cluster.saving.history import HistoryCopy
+from lastgood_server.cluster.saving.members import SourceMembers
+from lastgood_server.cluster.saving.messages import Source
+from lastgood_server.cluster.security.tls import NodeTls
+from lastgood_server.cluster.storage.node_storage import NodeStorage
+from lastgood_server.cluster.storage.save_marker import SaveMarker, write_marker
+from lastgood_server.cluster.system import System
+from lastgood_server.cluster.threads import Pool, in_thread
+from lastgood_server.cluster.transfer.fetcher import Fetcher
+from lastgood_server.cluster.transfer.host import PROGRESS_DIRECTORY
+from lastgood_server.cluster.transfer.loop_calls import LoopCalls
+from lastgood_server.cluster.transfer.rate_limit import TokenBucket
+from lastgood_server.cluster.transfer.registry import TransferRegistry
+from lastgood_server.cluster.transfer.settings import TransferContext, TransferSettings
+from lastgood_server.node.log.levels import CLUSTER_RESTORE
+
+PURPOSE: Final = "save"  # in the members' lists of transfers
+HASH_THREADS: Final = 2
+FIRST_CONTACT_TIMEOUT_S: Final = 10.0  # short, because a failure is probably a mistake in the configuration
+PROGRESS_INTERVAL_S: Final = 0.2
+
+
+class SaveProgress(NamedTuple):
+    """What a save is doing. `obstacle` is empty unless it is waiting for a member."""
+
+    phase: Literal["state", "history", "verification"]
+    done_bytes: int = 0
+    total_bytes: int | None = None
+    obstacle: str = ""
+
+
+class SaveResult(NamedTuple):
+    """Describes a complete save. The two byte counts are what this run has received."""
+
+    log_index: int
+    spaces: int
+    snapshots: int
+    stored_bytes: int
+    state_received_bytes: int
+    history_received_bytes: int
+    lost_gaps: int  # ranges of history that no member has
+
+
+class Saver:
+    """Saves the cluster of the member `config` into `directory`. It must be created on the event loop.
+
+    It gives up once it has been waiting for members for `timeout_s`.
+    """
+
+    def __init__(
+        self,
+        *,
+        config: NodeConfig,
+        directory: str,
+        system: System,
+        tls: NodeTls | None,
+        timeout_s: float,
+        on_progress: Callable[[SaveProgress], None],
+    ) -> None:
+        self._config = config
+        self._directory = posixpath.normpath(directory)
+        self._system = system
+        self._timeout_s = timeout_s
+        self._on_progress = on_progress
+        self._loop = asyncio.get_running_loop()
+        self._context = TransferContext(
+            cluster_id=config.cluster_id,
+            node=config.id,
+            rate_limiter=TokenBucket(config.transfer_bytes_per_s_max, system.now, system.threads),
+            now=system.now,
+            settings=TransferSettings(frame_bytes=config.transfer_frame_bytes),
+            tls=tls.peer_client if tls is not None else None,
+            threads=system.threads,
+            sockets=system.sockets,
+            purpose=PURPOSE,
+        )
+        self._members = SourceMembers(config, self._context)
+        self._transfers = TransferRegistry(
+            now=system.now, wall_ms=system.wall_ms, emit=lambda _type, _fields: None, threads=system.threads
+        )
+
+    async def run(self) -> SaveResult:
+        """Raises SaveFailed, FolderBusy, FailStop or OSError."""
+        system = self._system
+        directory = self._directory
+        save_directory.read_existing_marker(system.disk, directory)  # fails before the cluster is contacted
+        with ExitStack() as cleanup:
+            cleanup.callback(self._members.close)
+            source = await self._members.connect(min(self._timeout_s, FIRST_CONTACT_TIMEOUT_S))
+            self._require_supported_level(source)
+            save_directory.make_private(system.disk, directory)
+            cleanup.callback(system.lock_folder(directory).release)
+            marker = self._claim_directory(source)
+            pool = system.threads.pool(HASH_THREADS, name="hash")
+            cleanup.callback(pool.shutdown, wait=False)
+            watching = asyncio.create_task(self._members.watch())
+            cleanup.callback(watching.cancel)
+
+            lost_gaps = await self._copy(source, marker, pool)
+            watching.cancel()
+            self._on_progress(SaveProgress("verification"))
+            verify = partial(save_directory.verify_save, system.disk, directory)
+            report = await in_thread(pool.submit, self._loop.call_soon_threadsafe, verify)
+            index = report.checkpoint_index
+            write_marker(system.disk, directory, replace(marker, completed_index=index, completed_ms=system.wall_ms()))
+        return SaveResult(
+            log_index=index,
+            spaces=report.spaces,
+            snapshots=report.snapshots,
+            stored_bytes=report.page_bytes + report.undo_bytes + report.archive_bytes,
+            state_received_bytes=self._transfers.counters.received_bytes,
+            history_received_bytes=self._members.copied_bytes,
+            lost_gaps=lost_gaps,
+        )
+
+    def _require_supported_level(self, source: Source) -> None:
+        if source.level < CLUSTER_RESTORE:
+            raise SaveFailed(
+                f"the cluster is at feature level {source.level}, but a save needs level {CLUSTER_RESTORE}; "
+                "upgrade all nodes to 0.9.0 or later, and remove the setting level_max"
+            )
+        if source.level > self._system.build.level:
+            raise SaveFailed(
+                f"the cluster is at feature level {source.level}, but this release supports only level "
+                f"{self._system.build.level}; run the command with the release of the nodes"
+            )
+
+    def _claim_directory(self, source: Source) -> SaveMarker:
+        """Writes the marker into the locked directory, unless that holds the save of another cluster."""
+        disk = self._system.disk
+        limits = self._members.archive_limits
+        marker = save_directory.read_existing_marker(disk, self._directory)
+        if marker is None:
+            marker = SaveMarker(cluster_key=source.cluster_key or "", archive=limits)
+        elif marker.cluster_key != source.cluster_key:
+            raise SaveFailed(
+                f"{self._directory} holds the save of another cluster; choose a new directory. A restored or recovered "
+                "cluster also counts as another one"
+            )
+        marker = replace(marker, archive=limits)
+        write_marker(disk, self._directory, marker)
+        return marker
+
+    async def _copy(self, source: Source, marker: SaveMarker, pool: Pool) -> int:
+        """Copies the state and then the history. Returns the number of ranges of history that no member has."""
+        system = self._system
+        post = self._loop.call_soon_threadsafe
+        with ExitStack() as cleanup:
+            storage = save_directory.open_save(self._config, system, self._directory, pool, post)
+            cleanup.callback(storage.close)
+            saved_index = storage.machine.applied_index
+            if saved_index > source.read_index:
+                raise SaveFailed(
+                    f"the save in {self._directory} is at log entry {saved_index}, but the cluster is only at "
+                    f"{source.read_index}, so it has lost writes that the save has; choose a new directory"
+                )
+            fetcher = self._make_fetcher(storage, pool)
+            history = None
+            if marker.archive.capacity_bytes:
+                history = HistoryCopy(
+                    directory=self._directory,
+                    limits=marker.archive,
+                    members=self._members,
+                    rate_limiter=self._context.rate_limiter,
+                    storage=storage,
+                    system=system,
+                )
+                cleanup.callback(history.close)
+
+            if saved_index < source.read_index:
+                if history is not None:
+                    await history.prepare_for_new_state()
+                target = Base(source.read_index, term=0, prev_index=0, prev_term=0, digest=b"")
+                await self._supervise(fetcher.fetch(target, preferred_peer=""), partial(self._state_progress, fetcher))
+            if (base := storage.stored.base) is not None and storage.journal.last_index < base.index:
+                restart_log_at(storage.journal, base)
+                storage.journal.sync_now()
+
+            if history is None:
+                return 0
+            await self._supervise(history.run(), partial(self._history_progress, history))
+            return history.status().lost_gaps
+
+    def _make_fetcher(self, storage: NodeStorage, pool: Pool) -> Fetcher:
+        system = self._system
+        progress_directory = posixpath.join(self._directory, PROGRESS_DIRECTORY)
+        system.disk.makedirs(progress_directory)
+        # The checkpointer only installs states, whose errors the fetcher raises, so its callbacks have nothing to do.
+        checkpointer = storage.make_checkpointer(
+            pool, self._loop.call_soon_threadsafe, on_durable=lambda _base, _seconds: None, on_fatal=lambda _error: None
+        )
+        return Fetcher(
+            machine=storage.machine,
+            checkpointer=checkpointer,
+            heaps=storage.heaps,
+            disk=system.disk,
+            directory=progress_directory,
+            calls=LoopCalls(self._loop, system.threads),
+            peers=self._members.transfer_peers,
+            registry=self._transfers,
+            context=self._context,
+            new_id=lambda: system.rng.randbytes(8).hex(),
+            build=system.build,
+        )
+
+    async def _supervise(self, step: Coroutine[Any, Any, object], read_progress: Callable[[], SaveProgress]) -> None:
+        """Runs a step, which retries indefinitely, and reports its progress. Ends it if it stays blocked."""
+        now = self._system.now
+        unblocked_s = now()
+        task = asyncio.create_task(step)
+        try:
+            while not task.done():
+                progress = read_progress()
+                self._on_progress(progress)
+                if not progress.obstacle:
+                    unblocked_s = now()
+                elif now() - unblocked_s >= self._timeout_s:
+                    raise ClusterUnavailable(f"no progress for {self._timeout_s:g} s: {progress.obstacle}")
+                await asyncio.wait([task], timeout=PROGRESS_INTERVAL_S)
+            task.result()
+        finally:
+            task.cancel()
+            await asyncio.gather(task, return_exceptions=True)
+
+    def _state_progress(self, fetcher: Fetcher) -> SaveProgress:
+        if fetcher.disk_full_reason:
+            raise SaveFailed(f"the disk is full: {fetcher.disk_full_reason}")
+        if (list_entry := fetcher.list_entry) is None:
+            return SaveProgress("state")
+        row = list_entry.row
+        obstacle = (self._members.describe_problems() or row.reason or "") if list_entry.is_stuck else ""
+        return SaveProgress("state", row.done_bytes, row.total_bytes or None, obstacle)
+
+    def _history_progress(self, history: HistoryCopy) -> SaveProgress:
+        status = history.status()
+        obstacle = ""
+        if status.state == "waiting":
+            obstacle = self._members.describe_problems() or f"{', '.join(status.waiting_for)} cannot supply history"
+        return SaveProgress("history", status.copied_bytes, None, obstacle)

@@ -1,0 +1,157 @@
+"""`lastgood cluster save`: copies a running cluster, with its snapshots and history, into a directory."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from typing import Final
+
+import click
+
+from lastgood_server.cluster.config import ConfigError, NodeConfig, load_config
+from lastgood_server.cluster.saving.errors import ClusterUnavailable, SaveFailed
+from lastgood_server.cluster.saving.saver import SaveProgress, Saver, SaveResult
+from lastgood_server.cluster.security.tls import NodeTls, TlsError, TlsFiles
+from lastgood_server.cluster.storage.directory_lock import FolderBusy
+from lastgood_server.cluster.system import real_system
+from lastgood_server.cluster.telemetry import logs
+from lastgood_server.node.log.levels import NewerLevel
+from lastgood_server.tools.cli.argument_types import Duration
+from lastgood_server.tools.cli.client import EXIT_NO_RESPONSE, Failure, as_usage_error, json_option
+from lastgood_server.tools.cli.output import (
+    Output,
+    Progress,
+    escape_controls,
+    format_count,
+    shell_quote,
+    size_text,
+    warn,
+)
+from lastgood_server.tools.localfiles import BadClusterFile, clusters_in, default_cluster_directory, read_cluster
+from lastgood_server.wal.checks import FailStop
+
+PHASE_TEXTS: Final = {"state": "copying the state", "history": "copying history", "verification": "verifying"}
+RESUME_ADVICE: Final = "Run the command again to resume"
+
+
+@click.command(epilog="\b\nExample:\n  lastgood cluster save /srv/save --config /etc/lastgood/node.toml")
+@click.argument("directory", metavar="DIR", type=click.Path(file_okay=False, path_type=Path))
+@click.option(
+    "--config",
+    "config_path",
+    metavar="FILE",
+    help="Configuration of a current member.  [default: that of the most recently started local cluster]",
+)
+@click.option(
+    "--timeout",
+    "timeout_s",
+    type=Duration(minimum_s=1),
+    default="5m",
+    show_default=True,
+    help="Give up after waiting this long for unreachable members.",
+)
+@json_option
+def save(directory: Path, config_path: str | None, timeout_s: float, as_json: bool) -> None:
+    """Copy a running cluster into DIR, with its snapshots, history, keys and deleted spaces.
+
+    FILE supplies the addresses, the certificate and the limit transfer_bytes_per_s_max. The member keeps running, and
+    its data directory is not used. If DIR holds an earlier or interrupted save of the same cluster, only what is
+    missing is transferred. The exit status is 0 only if the save is complete and verified.
+    """
+    directory = directory.absolute()
+    with as_usage_error(ConfigError, TlsError):
+        config = load_config(config_path or _local_config_path(), os.environ)
+        tls = _load_tls(config)
+    try:
+        with open(os.devnull, "w") as discarded_log, _show_progress() as on_progress:
+            logs.configure(stream=discarded_log)  # Every problem that matters is shown as progress or as an error.
+            result = asyncio.run(_save(config, directory, tls, timeout_s, on_progress))
+    except ClusterUnavailable as error:
+        advice = f". {RESUME_ADVICE}" if directory.exists() else ""
+        raise Failure(f"{error}{advice}", exit_code=EXIT_NO_RESPONSE) from None
+    except FolderBusy as error:
+        raise Failure(f"{error}: wait until that process has ended") from None
+    except (SaveFailed, NewerLevel, FailStop, OSError) as error:
+        raise Failure(logs.format_error_for_user(error)) from None
+    _print_result(Output(as_json=as_json), directory, config, result)
+
+
+async def _save(
+    config: NodeConfig,
+    directory: Path,
+    tls: NodeTls | None,
+    timeout_s: float,
+    on_progress: Callable[[SaveProgress], None],
+) -> SaveResult:
+    saver = Saver(
+        config=config,
+        directory=str(directory),
+        system=real_system(),
+        tls=tls,
+        timeout_s=timeout_s,
+        on_progress=on_progress,
+    )
+    return await saver.run()
+
+
+def _local_config_path() -> str:
+    """Returns the configuration of a node of the local cluster. Raises UsageError if there is none."""
+    if os.environ.get("LASTGOOD_ENDPOINTS"):
+        raise click.UsageError(
+            "a save cannot use LASTGOOD_ENDPOINTS; pass the configuration of a member of that cluster with --config"
+        )
+    directory = default_cluster_directory()
+    with as_usage_error(BadClusterFile):
+        cluster = read_cluster(directory)
+    is_fleet = len(fleet := clusters_in(directory.parent)) > 1 and directory in fleet
+    if cluster is None or is_fleet:
+        raise click.UsageError("pass the configuration of a current member with --config FILE")
+    return str(directory / cluster.nodes[0].id / "node.toml")
+
+
+def _load_tls(config: NodeConfig) -> NodeTls | None:
+    if not (config.tls_cert and config.tls_key and config.tls_ca):
+        return None
+    return NodeTls(TlsFiles(config.tls_cert, config.tls_key, config.tls_ca), config.id)
+
+
+@contextmanager
+def _show_progress() -> Iterator[Callable[[SaveProgress], None]]:
+    """Shows a bar for each phase on a terminal. Wherever stderr leads, it also reports each new obstacle."""
+    out = Output(as_json=False)
+    previous = SaveProgress("verification")
+    update_bar: Progress | None = None
+    with ExitStack() as bar:
+
+        def on_progress(progress: SaveProgress) -> None:
+            nonlocal previous, update_bar
+            if progress.phase != previous.phase:
+                bar.close()
+                update_bar = bar.enter_context(out.progress(PHASE_TEXTS[progress.phase]))
+            if progress.obstacle and progress.obstacle != previous.obstacle:
+                print(escape_controls(f"waiting: {progress.obstacle}"), file=sys.stderr)
+            if update_bar is not None:
+                update_bar(progress.done_bytes, progress.total_bytes)
+            previous = progress
+
+        yield on_progress
+
+
+def _print_result(out: Output, directory: Path, config: NodeConfig, result: SaveResult) -> None:
+    if result.lost_gaps:
+        warn(f"the save lacks {format_count(result.lost_gaps, 'range')} of history that the cluster has lost too")
+    received_bytes = result.state_received_bytes + result.history_received_bytes
+
+    def print_text() -> None:
+        out.say(f"saved and verified cluster {config.cluster_id} in {shell_quote(str(directory))}")
+        out.say(
+            f"{format_count(result.spaces, 'space')}, {format_count(result.snapshots, 'snapshot')}, "
+            f"{size_text(result.stored_bytes)} with history; {size_text(received_bytes)} transferred"
+        )
+
+    document = {"directory": str(directory), "cluster_id": config.cluster_id, **result._asdict()}
+    out.document(document, print_text)
