@@ -47,7 +47,7 @@ class SaveProgress(NamedTuple):
 
     phase: Literal["state", "history", "verification"]
     done_bytes: int = 0
-    total_bytes: int | None = None
+    total_bytes: int = 0  # 0 if unknown
     obstacle: str = ""
 
 
@@ -251,11 +251,11 @@ class Saver:
             return SaveProgress("state")
         row = list_entry.row
         obstacle = (self._members.describe_problems() or row.reason or "") if list_entry.is_stuck else ""
-        return SaveProgress("state", row.done_bytes, row.total_bytes or None, obstacle)
+        return SaveProgress("state", row.done_bytes, row.total_bytes or 0, obstacle)
 
     def _history_progress(self, history: HistoryCopy) -> SaveProgress:
         status = history.status()
         obstacle = ""
         if status.state == "waiting":
             obstacle = self._members.describe_problems() or f"{', '.join(status.waiting_for)} cannot supply history"
-        return SaveProgress("history", status.copied_bytes, None, obstacle)
+        return SaveProgress("history", status.copied_bytes, obstacle=obstacle)

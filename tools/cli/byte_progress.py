@@ -53,12 +53,13 @@ class RateEstimator:
     @property
     def eta_s(self) -> float | None:
         """The estimated time remaining, or None while the rate is unknown."""
-        if not self.rate_bytes_per_s or self.rate_bytes_per_s <= 0:
+        if not self.rate_bytes_per_s or self.rate_bytes_per_s <= 0 or self.total_bytes < self.done_bytes:
             return None
         return (self.total_bytes - self.done_bytes) / self.rate_bytes_per_s
 
     def text(self) -> str:
-        parts = [f"{size_text(self.done_bytes)} of {size_text(self.total_bytes)}"]
+        is_total_known = self.total_bytes >= self.done_bytes
+        parts = [f"{size_text(self.done_bytes)}" + (f" of {size_text(self.total_bytes)}" if is_total_known else "")]
         if self.total_bytes:
             parts.append(f"{100 * self.done_bytes / self.total_bytes:.0f} %")
         if self.rate_bytes_per_s is not None:
@@ -79,7 +80,7 @@ class RateEstimator:
 
 @contextmanager
 def show_byte_progress(out: Output, description: str, *, json_to: TextIO | None = None) -> Iterator[Progress]:
-    """Shows progress during the block. Yields a function that takes the completed and total bytes.
+    """Shows progress during the block. Yields a function that takes the completed and total bytes (0 if unknown).
 
     With --json, the lines are written to `json_to`, which defaults to stdout.
     """

@@ -178,7 +178,7 @@ def test_save_of_a_busy_tls_cluster_survives_faults_and_restores_the_past(starte
             # The save reaches n2 and n3 through the links of n1, so this cuts it off from all nodes.
             cluster.kill("n1")
             cluster.proxies.partition(["n1"], cluster.ids)
-            assert resumed_save.stderr.readline().startswith(b"waiting: ")
+            assert any(line.startswith(b"waiting: ") for line in resumed_save.stderr)
             cluster.proxies.partition([], cluster.ids)
             keep_writing_until(lambda: resumed_save.poll() is not None)
             assert resumed_save.returncode == 0, resumed_save.stderr.read()
@@ -209,7 +209,7 @@ def test_save_of_a_busy_tls_cluster_survives_faults_and_restores_the_past(starte
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("archive_bytes", "anchors"), [(256 * MIB, 1), (30 * MIB, 0)])
+@pytest.mark.parametrize(("archive_bytes", "anchors"), [(256 * MIB, 1), (20 * MIB, 0)])
 def test_repeated_saves_transfer_only_changes_and_keep_all_samples(started, tmp_path, archive_bytes, anchors):
     cluster = started(settings={"archive_bytes": archive_bytes})
     directory = tmp_path / "save"

@@ -113,7 +113,7 @@ def _restore_into(
                 target.chmod(DIRECTORY_MODE)
             with out.progress("copying") as on_progress:
                 copy_files(system.disk, save, target, on_progress)
-            if damages := verify_data(target).damages:
+            if damages := verify_data(target, system.disk).damages:
                 raise _corrupt_save_failure(save.directory, target, damages)
             with announce_if_slow("archiving the newest changes"):
                 return start_new_cluster(system, target, save.identity.node_id, cluster_id, is_copy=is_copy)

@@ -21,6 +21,7 @@ from lastgood_server.cluster.system import real_system
 from lastgood_server.cluster.telemetry import logs
 from lastgood_server.node.log.levels import NewerLevel
 from lastgood_server.tools.cli.argument_types import Duration
+from lastgood_server.tools.cli.byte_progress import show_byte_progress
 from lastgood_server.tools.cli.client import EXIT_NO_RESPONSE, Failure, as_usage_error, json_option
 from lastgood_server.tools.cli.output import (
     Output,
@@ -62,12 +63,13 @@ def save(directory: Path, config_path: str | None, timeout_s: float, as_json: bo
     its data directory is not used. If DIR holds an earlier or interrupted save of the same cluster, only what is
     missing is transferred. The exit status is 0 only if the save is complete and verified.
     """
+    out = Output(as_json=as_json)
     directory = directory.absolute()
     with as_usage_error(ConfigError, TlsError):
         config = load_config(config_path or _local_config_path(), os.environ)
         tls = _load_tls(config)
     try:
-        with open(os.devnull, "w") as discarded_log, _show_progress() as on_progress:
+        with open(os.devnull, "w") as discarded_log, _show_progress(out) as on_progress:
             logs.configure(stream=discarded_log)  # Every problem that matters is shown as progress or as an error.
             result = asyncio.run(_save(config, directory, tls, timeout_s, on_progress))
     except ClusterUnavailable as error:
@@ -77,7 +79,7 @@ def save(directory: Path, config_path: str | None, timeout_s: float, as_json: bo
         raise Failure(f"{error}: wait until that process has ended") from None
     except (SaveFailed, NewerLevel, FailStop, OSError) as error:
         raise Failure(logs.format_error_for_user(error)) from None
-    _print_result(Output(as_json=as_json), directory, config, result)
+    _print_result(out, directory, config, result)
 
 
 async def _save(
@@ -120,22 +122,22 @@ def _load_tls(config: NodeConfig) -> NodeTls | None:
 
 
 @contextmanager
-def _show_progress() -> Iterator[Callable[[SaveProgress], None]]:
-    """Shows a bar for each phase on a terminal. Wherever stderr leads, it also reports each new obstacle."""
-    out = Output(as_json=False)
-    previous = SaveProgress("verification")
-    update_bar: Progress | None = None
-    with ExitStack() as bar:
+def _show_progress(out: Output) -> Iterator[Callable[[SaveProgress], None]]:
+    """Shows the progress of each phase, and reports each new obstacle on stderr."""
+    previous: SaveProgress | None = None
+    report_bytes: Progress | None = None
+    with ExitStack() as phase_display:
 
         def on_progress(progress: SaveProgress) -> None:
-            nonlocal previous, update_bar
-            if progress.phase != previous.phase:
-                bar.close()
-                update_bar = bar.enter_context(out.progress(PHASE_TEXTS[progress.phase]))
-            if progress.obstacle and progress.obstacle != previous.obstacle:
+            nonlocal previous, report_bytes
+            if report_bytes is None or previous is None or progress.phase != previous.phase:
+                phase_display.close()
+                display = show_byte_progress(out, PHASE_TEXTS[progress.phase], json_to=sys.stderr)
+                report_bytes = phase_display.enter_context(display)
+            if progress.obstacle and (previous is None or progress.obstacle != previous.obstacle):
+                # Unlike `click.echo`, this uses the current stderr, which a progress bar replaces.
                 print(escape_controls(f"waiting: {progress.obstacle}"), file=sys.stderr)
-            if update_bar is not None:
-                update_bar(progress.done_bytes, progress.total_bytes)
+            report_bytes(progress.done_bytes, progress.total_bytes)
             previous = progress
 
         yield on_progress

@@ -8,8 +8,10 @@ from lastgood_server.tools.cli.cluster.restore import restore
 from lastgood_server.tools.cli.cluster.save import save
 
 
-@click.group(epilog="\b\nExample:\n  lastgood cluster save /srv/save --config /etc/lastgood/node.toml\n"
-    "  lastgood cluster restore /srv/save --data /var/lib/lastgood --as games-2")
+@click.group(
+    epilog="\b\nExample:\n  lastgood cluster save /srv/save --config /etc/lastgood/node.toml\n"
+    "  lastgood cluster restore /srv/save --data /var/lib/lastgood --as games-2"
+)
 def cluster() -> None:
     """Save and restore a whole cluster, with its snapshots and history."""
 
