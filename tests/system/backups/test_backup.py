@@ -192,8 +192,9 @@ def test_only_changed_spaces_are_backed_up(user: User) -> None:
         fill(user.endpoints, name, 1)
 
     def run(*words: str) -> dict[str, dict[str, object]]:
-        said = user.run("backup", "run", "bk", "--prefix", "same-", "--json", *words).splitlines()
-        return {one["space"]: one for one in map(json.loads, said) if "unchanged" in one}
+        result = user.invoke("backup", "run", "bk", "--prefix", "same-", "--json", *words)
+        assert result.exit_code == 0, result.output
+        return {one["space"]: one for one in map(json.loads, result.stdout.splitlines()) if "unchanged" in one}
 
     first = run()
     assert [one["unchanged"] for one in first.values()] == [False, False]

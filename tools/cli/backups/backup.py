@@ -13,9 +13,9 @@ from msgspec.structs import asdict
 import lastgood
 from lastgood.names import is_space_name
 from lastgood_server.cluster.transfer.compression import CODEC_NAMES
-from lastgood_server.tools.backups import deleting
+from lastgood_server.tools.backups import deleting, open_updates
 from lastgood_server.tools.backups.begin import now_utc
-from lastgood_server.tools.backups.documents import Backup, BackupNotFound, Run
+from lastgood_server.tools.backups.documents import Backup, BackupNotFound, OpenUpdate, Run
 from lastgood_server.tools.backups.repository import BackupList, Repository
 from lastgood_server.tools.backups.retention import RetentionRules
 from lastgood_server.tools.backups.stored_runs import all_runs
@@ -155,7 +155,7 @@ def list_(location: str, space: str | None, bucket: BucketOptions, as_json: bool
     The exit status is 1 if SPACE has no backups, or if a directory contains no backups at all.
     """
     out = Output(as_json=as_json)
-    run_rows: list[tuple[str, str, str, int, str]] = []
+    listed_runs = _RunListing()
 
     async def read_listing(repository: Repository) -> list[tuple[str, BackupList]]:
         hides_packed = out.terminal and space is None and bool(await repository.all_packs())
@@ -170,7 +170,7 @@ def list_(location: str, space: str | None, bucket: BucketOptions, as_json: bool
         if not (backups_by_space or hides_packed or is_bucket(location) or await repository.spaces()):
             raise BackupNotFound(f"{location} has no backup")
         if space is None and not as_json:
-            run_rows.extend([_run_row(run) async for _, run in all_runs(repository) if isinstance(run, Run)])
+            await listed_runs.read(repository)
         for packs in await repository.all_packs():
             for pack_error in packs.damaged.values():
                 click.echo(
@@ -197,12 +197,36 @@ def list_(location: str, space: str | None, bucket: BucketOptions, as_json: bool
         out.show(readable_backups, columns, size=size_text, bytes=size_text)
         for document in corrupt_documents:
             out.say(f"{document['space']}@{document['id']} can't be read: {document['problem']}")
-        if run_rows:
+        if listed_runs.rows:
             out.say("")
-            out.table(["run", "cluster", "over", "spaces", "keys"], sorted(run_rows))
+            out.table(["run", "cluster", "over", "spaces", "keys"], sorted(listed_runs.rows))
+        for warning in listed_runs.warnings:
+            warn(warning)
 
     documents = [{**asdict(entry), "problem": None} for entry in readable_backups] if as_json else []
     out.document([*documents, *corrupt_documents], print_text)
+
+
+class _RunListing:
+    """Collects a table row for each run, and a warning for each update that was open during any."""
+
+    def __init__(self) -> None:
+        self.rows: list[tuple[str, str, str, int, str]] = []
+        self.warnings: list[str] = []
+
+    async def read(self, repository: Repository) -> None:
+        affected_runs: dict[tuple[str, int], tuple[OpenUpdate, list[str]]] = {}  # by directory and update ID
+        async for _, run in all_runs(repository):
+            if isinstance(run, Run):
+                self.rows.append(_run_row(run))
+                for update in run.open_updates:
+                    _, run_ids = affected_runs.setdefault((run.space, update.id), (update, []))
+                    run_ids.append(run.id)
+        for (directory, _), (update, run_ids) in affected_runs.items():
+            first_id, last_id = min(run_ids), max(run_ids)
+            runs_text = f"run {first_id}" if len(run_ids) == 1 else f"{len(run_ids)} runs, from {first_id} to {last_id}"
+            advice = await open_updates.describe_last_run_before(repository, directory, [update])
+            self.warnings.append(f"{open_updates.describe(update)} was still unconfirmed in {runs_text}. {advice}")
 
 
 def _run_row(run: Run) -> tuple[str, str, str, int, str]:

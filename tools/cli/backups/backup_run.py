@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import nullcontext
-from dataclasses import astuple
+from dataclasses import astuple, fields
 from random import Random
 from typing import Final, NamedTuple
 
@@ -22,10 +22,10 @@ import lastgood
 from lastgood.connection.calls import none_if_not_found
 from lastgood.files import in_parallel
 from lastgood_server.cluster.transfer.frames import PageCodec
-from lastgood_server.tools.backups import deleting, keys, retiring, runs
+from lastgood_server.tools.backups import deleting, keys, open_updates, retiring, runs
 from lastgood_server.tools.backups.begin import BackupResult, PendingBackup, begin, now_utc, owner_of
 from lastgood_server.tools.backups.cut import PARALLEL_SPACES, RunSnapshotter
-from lastgood_server.tools.backups.documents import Backup, Owner, PackedBackup, Run
+from lastgood_server.tools.backups.documents import Backup, OpenUpdate, Owner, PackedBackup, Run, RunRules
 from lastgood_server.tools.backups.keys import KeyBackupResult
 from lastgood_server.tools.backups.make import make
 from lastgood_server.tools.backups.packing import Outcome, SmallSpacePacker
@@ -45,8 +45,8 @@ from lastgood_server.tools.cli.backups.send import STREAM_ERRORS, stream_failure
 from lastgood_server.tools.cli.backups.storage_locations import BucketOptions
 from lastgood_server.tools.cli.byte_progress import show_byte_progress
 from lastgood_server.tools.cli.client import Client, Failure
-from lastgood_server.tools.cli.output import escape_controls, size_text
-from lastgood_server.tools.cli.rollbacks.update import warn_of_open_updates
+from lastgood_server.tools.cli.output import escape_controls, format_count, size_text, warn
+from lastgood_server.tools.cli.rollbacks.update import LIST_MAX, warn_of_open_updates
 from lastgood_server.tools.streams.outgoing import PageDigestMismatch
 
 PASSES_MAX: Final = 3  # earlier passes complete interrupted backups, and the last one saves the current state
@@ -120,9 +120,11 @@ class BackupJob:
             raise lastgood.NotFound(f"no space begins with {prefix!r}")
 
         await warn_of_open_updates(store, self._selection.spaces, prefix, self._out.say)
+        updates_at_start = await store.updates.list(limit=LIST_MAX)
         self.report.set_space_count(len(infos))
         results = await self._back_up_current_state(store, repository, scope, infos, last_run)
         saved_keys = await self._save_keys(store, repository, scope.cluster)
+        updates = open_updates.unconfirmed_during_run(scope, updates_at_start, await store.updates.list(limit=LIST_MAX))
         backups = {name: result.backup for name, result in results.items()}
 
         retention_changed = last_run is not None and last_run.keep != astuple(policy.keep)
@@ -133,7 +135,7 @@ class BackupJob:
         await pruner.store_pointers(spaces_to_prune)
         retire_before = ""
         if not self.report.failures:
-            await self._record_run(repository, scope, last_run, backups, infos, saved_keys)
+            await self._record_run(repository, scope, last_run, backups, infos, saved_keys, updates)
             retire_before = "" if last_run is None else last_run.id
             await self._expire_deleted_spaces(repository, scope, backups)
 
@@ -287,11 +289,16 @@ class BackupJob:
         backups: dict[str, Backup],
         infos: dict[str, lastgood.SpaceInfo],
         saved_keys: KeyBackupResult | None,
+        updates: list[OpenUpdate],
     ) -> None:
         """Records the completed run and the spaces deleted since the previous one, and deletes old runs."""
         if last_run is not None:
             await deleting.record_deleted_spaces(repository, scope, last_run, backups, now_utc())
-        await runs.record_run(repository, scope, last_run, backups, infos, self._policy.keep, now_utc(), saved_keys)
+        runs_with_other_rules = await runs.record_run(
+            repository, scope, last_run, backups, infos, self._policy.keep, now_utc(), saved_keys, updates
+        )
+        if runs_with_other_rules:
+            _warn_of_other_rules(runs_with_other_rules)
 
     async def _expire_deleted_spaces(self, repository: Repository, scope: Scope, backups: dict[str, Backup]) -> None:
         """Applies --purge-deleted and --keep-deleted."""
@@ -347,6 +354,22 @@ class BackupJob:
             text = f"{backup.space}: unchanged since backup {backup.id}"
         document = {**asdict(backup), "went_on": result.resumed, "unchanged": result.unchanged}
         self.report.add_result(document, text, "spaces unchanged" if result.unchanged else "spaces backed up")
+
+
+def _warn_of_other_rules(deleted_runs: list[RunRules]) -> None:
+    rule_texts = sorted({_rules_text(run.keep) for run in deleted_runs})
+    warn(
+        f"deleted {format_count(len(deleted_runs), 'run')} made with other retention rules ({'; '.join(rule_texts)}), "
+        f"up to {deleted_runs[-1].id}. Schedules that cover the same spaces with different rules need separate "
+        "repositories"
+    )
+
+
+def _rules_text(keep: tuple[int, ...]) -> str:
+    options = [
+        f"--keep-{rule.name} {count}" for rule, count in zip(fields(RetentionRules), keep, strict=False) if count
+    ]
+    return " ".join(options) or "keep everything"
 
 
 async def _exists(store: lastgood.Store, name: str, uid: int) -> bool:
