@@ -2,7 +2,8 @@
 `… transfer` those of transfers, `… hotupdate` those of hot updates, `… memento` those of mementos, `… spaces` those of
 very many spaces, `… service` the same on three nodes, `… soak` an hour under load, `… repair` repairs, `… steady`
 rooms that come and go, `… past` reads of old changes, `… backups` backups of many rooms, `… history_copy` the copy
-of an archive to a new member, `… batches` batch saves and listings, `… live_rollback` a rollback of busy rooms."""
+of an archive to a new member, `… batches` batch saves and listings, `… live_rollback` a rollback of busy rooms,
+`… cluster_save` saves of a whole cluster."""
 
 from __future__ import annotations
 
@@ -42,6 +43,7 @@ ASKED_FOR = {
     "archive_sizes": "benchmarks.history.archive_sizes",
     "history_copy": "benchmarks.history.history_copy",
     "backups": "benchmarks.cluster.backups",
+    "cluster_save": "benchmarks.cluster.saves",
     "repair": "benchmarks.rollbacks.repair",
     "transfer": "benchmarks.transfer",
     "hotupdate": "benchmarks.extensions.hotupdate",

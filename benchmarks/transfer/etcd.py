@@ -36,7 +36,7 @@ def rejoin(results: Results, folder: str | None, size_mib: int) -> None:
         return
     rates, beside, without, during = [], [], [], []
     with EtcdNodes(folder, options=OPTIONS) as nodes:
-        _fill(nodes, size_mib)
+        fill_etcd(nodes, size_mib)
         for _ in range(results.runs):
             leader = nodes.leader()
             size = nodes.statuses()[leader]["dbSize"]
@@ -95,12 +95,12 @@ def cut(results: Results, folder: str | None, size_mib: int) -> None:
                 heir = nodes.statuses()[0]["header"]["member_id"]
                 nodes.ctl(2, "move-leader", f"{heir:x}")
                 time.sleep(1)
-            _fill(nodes, size_mib)
+            fill_etcd(nodes, size_mib)
             size, name = nodes.statuses()[nodes.leader()]["dbSize"], f"cut_etcd_{size_mib}MiB"
             cut_half_way(results, name, proxy, size, lambda: _wipe_and_rejoin(nodes, nodes.leader(), 2, size))
 
 
-def _fill(nodes: EtcdNodes, size_mib: int) -> None:
+def fill_etcd(nodes: EtcdNodes, size_mib: int) -> None:
     """Values of 16 KiB that no compression helps with."""
     count, numbers, base = size_mib * MIB // VALUE_BYTES, itertools.count(), os.urandom(VALUE_BYTES)
     made = 0

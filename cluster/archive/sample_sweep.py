@@ -66,6 +66,7 @@ class SampleSweep:
         self._sweep = sweep
         self._archivist = sweep.archivist
         self._partial_states = partial_states
+        self._last_fetched_state: StateRef | None = None  # the next step usually continues from it
         self.waits_for_sampler = False
 
     async def run(self) -> None:
@@ -174,7 +175,7 @@ class SampleSweep:
                     )
             self._sweep.mark_failed(peer)
             return True
-        if (newer_state := await self._archivist.rebuild_sample(unsampled.uid, unsampled.high)) is None:
+        if (newer_state := await self._local_sample(unsampled.uid, unsampled.high)) is None:
             return False
         newer_state = newer_state._replace(at_ms=unsampled.until_ms)
         if has_spanning_delta:
@@ -183,9 +184,17 @@ class SampleSweep:
             )
         if (older_state := await self._fetch_state(peer, newer_state, offer)) is None:
             return True
+        self._last_fetched_state = older_state
         return await self._write_samples(
             unsampled, partial(sample_copy.add_bridge, newer=newer_state, older=older_state, offer=offer)
         )
+
+    async def _local_sample(self, uid: int, lvc: int) -> StateRef | None:
+        """Returns a sample that this node has. Rebuilding it would apply every delta that this sweep has stored."""
+        state = self._last_fetched_state
+        if state is not None and (state.uid, state.lvc) == (uid, lvc):
+            return state
+        return await self._archivist.rebuild_sample(uid, lvc)
 
     async def _fetch_state(self, peer: str, newer_state: StateRef, offer: SampleOffer) -> StateRef | None:
         """Downloads a member's sample, transferring only the pages that differ from the local state.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
@@ -69,10 +70,10 @@ def open_save(config: NodeConfig, system: System, directory: str, pool: Pool, po
     return storage
 
 
-def verify_save(disk: Disk, directory: str) -> VerifyReport:
+def verify_save(disk: Disk, directory: str, on_progress: Callable[[VerifyReport], None]) -> VerifyReport:
     """Reads all data of a closed save. Raises SaveFailed if any is corrupt."""
     try:
-        report = verify(disk, directory)
+        report = verify(disk, directory, progress=on_progress)
     except Corrupt as error:
         raise corrupt_save(directory, error) from None
     report.archive_bytes, archive_errors = verify_archive(Path(directory))

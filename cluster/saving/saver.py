@@ -34,6 +34,7 @@ from lastgood_server.cluster.transfer.loop_calls import LoopCalls
 from lastgood_server.cluster.transfer.rate_limit import TokenBucket
 from lastgood_server.cluster.transfer.registry import TransferRegistry
 from lastgood_server.cluster.transfer.settings import TransferContext, TransferSettings
+from lastgood_server.node.checkpoint.verify import VerifyReport
 from lastgood_server.node.log.levels import CLUSTER_RESTORE
 
 PURPOSE: Final = "save"  # in the members' lists of transfers
@@ -121,7 +122,7 @@ class Saver:
             lost_gaps = await self._copy(source, marker, pool)
             watching.cancel()
             self._on_progress(SaveProgress("verification"))
-            verify = partial(save_directory.verify_save, system.disk, directory)
+            verify = partial(save_directory.verify_save, system.disk, directory, self._show_verification)
             report = await in_thread(pool.submit, self._loop.call_soon_threadsafe, verify)
             index = report.checkpoint_index
             write_marker(system.disk, directory, replace(marker, completed_index=index, completed_ms=system.wall_ms()))
@@ -243,6 +244,9 @@ class Saver:
         finally:
             task.cancel()
             await asyncio.gather(task, return_exceptions=True)
+
+    def _show_verification(self, report: VerifyReport) -> None:
+        self._on_progress(SaveProgress("verification", report.page_bytes))
 
     def _state_progress(self, fetcher: Fetcher) -> SaveProgress:
         if fetcher.disk_full_reason:

@@ -140,7 +140,7 @@ def test_save_of_a_busy_tls_cluster_survives_faults_and_restores_the_past(starte
         labelled_state = rooms.saved["room-5"][-1]
         store.space("closed", create=True).save({"winner": "ann"})
         before_closing = now()
-        store.delete_space("closed")
+        store.space("closed").delete()
         store.kv.put("config/limit", "7")
         world = World(store, 12 * MIB)
         world.change(30)
@@ -198,7 +198,7 @@ def test_save_of_a_busy_tls_cluster_survives_faults_and_restores_the_past(starte
     with connect(cluster) as store:
         assert store.space("counter").read(at=f"lvc:{acknowledged_before_save}")
         assert store.kv.get("config/limit").value == b"7"
-        assert user.json("state", "show", f"closed@{before_closing}")["state"] == {"winner": "ann"}
+        assert user.json("state", "show", f"closed@{before_closing}") == {"winner": "ann"}
         assert world.readable_versions(store) == world.versions.keys()
         (tmp_path / "repair.py").write_text(REPAIR)
         user.run("repair", "gold", "--prefix", "room-", "--since", deployed, "--run", f"{sys.executable} repair.py")
