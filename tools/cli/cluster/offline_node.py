@@ -9,7 +9,7 @@ from typing import Final
 
 from lastgood_server.cluster.archive.archivist import Archivist
 from lastgood_server.cluster.config import NodeConfig
-from lastgood_server.cluster.consensus.journal_adapter import SNAPSHOT
+from lastgood_server.cluster.consensus.core import restart_log_at
 from lastgood_server.cluster.identity import Identity
 from lastgood_server.cluster.storage.disk_space import DiskMonitor
 from lastgood_server.cluster.storage.node_storage import NodeStorage
@@ -94,10 +94,9 @@ class OfflineNode:
             raise self._failure
         if self._checkpointer.failures:
             raise FailStop("the checkpoint cannot be written, because the disk is full", path=self._directory)
-        journal = self._storage.journal
-        journal.set_term(self._term, None)
-        journal.reset([(SNAPSHOT, self.machine.applied_index, self._term)])
-        journal.sync_now()
+        if (base := self._checkpointer.base) is not None:
+            restart_log_at(self._storage.journal, base)
+            self._storage.journal.sync_now()
 
     @property
     def has_unapplied_entries(self) -> bool:
@@ -115,9 +114,10 @@ class OfflineNode:
         recorder = archivist.recorder
         budget = DiskBudget(UNLIMITED_BYTES, self._system.disk.free_bytes(self._directory))
         open_and_measure = partial(archive.apply_budget, budget, self._system.wall_ms())
-        was_open = archive.is_open
+        is_first_pass = not archive.is_open
         await archivist.thread.do(open_and_measure)
-        if not was_open:
+        recorder.leaves_oversized_as_gaps = is_first_pass  # so that they are reported as missing
+        if is_first_pass:
             await archivist.thread.do(partial(archive.changes.do, _rewind_to_undo_log_start, None))
         recorder.update(budget)
         while True:

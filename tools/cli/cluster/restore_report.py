@@ -12,7 +12,7 @@ from lastgood_server.cluster.config import MIB, toml_value
 from lastgood_server.node.archive.retention_tiers import DAY_MS, DEFAULT_DETAIL_RETENTION_MS, TIER_RETENTION_MS
 from lastgood_server.node.log.results import UpdateInfo
 from lastgood_server.tools.cli.cluster.restore_storage import MissingHistory, RestoredState, Save
-from lastgood_server.tools.cli.output import Output, duration_text, format_count, format_local_time, size_text, warn
+from lastgood_server.tools.cli.output import Output, duration_text, format_count, format_moment, size_text, warn
 
 NAMED_ITEMS_MAX: Final = 10  # in a warning; the JSON document lists all
 # Two disks of the same nominal size differ slightly, and so do the default capacities of their archives.
@@ -125,7 +125,7 @@ class RestoreReport:
         relation = f"an independent copy of {saved_id}" if self.is_copy else f"the successor of {saved_id}"
         out.paragraph(
             f"Restored {format_count(self.state.space_count, 'space')} as cluster {self.cluster_id}, {relation}. The "
-            f"last saved log entry is {self.state.last_index}, of {_local_time(self.state.last_entry_ms)}."
+            f"last saved log entry is {self.state.last_index}, written at {_local_time(self.state.last_entry_ms)}."
         )
         out.say("")
         out.paragraph("1. Put these settings in the node's configuration file:")
@@ -166,7 +166,7 @@ def _time_if_known(at_ms: int) -> str | None:
 
 
 def _local_time(at_ms: int) -> str | None:
-    return format_local_time(rfc3339(at_ms))
+    return format_moment(rfc3339(at_ms))
 
 
 def _age_setting(age_ms: int) -> str:

@@ -11,6 +11,7 @@ import subprocess
 import sys
 from contextlib import closing
 from dataclasses import replace
+from datetime import datetime
 from pathlib import Path
 
 import msgspec
@@ -195,9 +196,12 @@ def test_open_updates_are_reported_and_overdue_ones_are_rolled_back(tmp_path, ta
     assert "overdue (update 1)" in result.stderr and "pending (update 2)" in result.stderr
 
     async def read_small(node):
-        return bytes(node.machine.read("small", 0, None).data)
+        last_entry_ms = round(datetime.fromisoformat(report["last_entry_at"]).timestamp() * 1000)
+        saved_version = await node.archivist.pin("small", await node.archivist.lvc_at("small", last_entry_ms))
+        return bytes(node.machine.read("small", 0, None).data), saved_version.read(0, 3)
 
-    assert examine(target, read_small) == [content for name, _, content in history if name == "small"][-1]
+    content_before_update = [content for name, _, content in history if name == "small"][-1]
+    assert examine(target, read_small) == (content_before_update, b"bad")
 
 
 def test_missing_history_is_reported(save, target):
