@@ -40,6 +40,7 @@ from lastgood_server.tools.cli.cluster import restore_storage
 from lastgood_server.tools.cli.cluster.offline_node import OfflineNode
 from lastgood_server.tools.cli.main import cli
 from lastgood_server.wal.disk import RealDisk
+from tests.tiers import slow_after
 
 ARCHIVE = ArchiveLimits(capacity_bytes=16 << 20, changes_ms=DEFAULT_DETAIL_RETENTION_MS)
 STEP_MS = 5_000
@@ -232,7 +233,8 @@ def test_old_save_and_smaller_archive_are_reported_with_the_settings_that_keep_t
 
 
 @pytest.mark.parametrize(
-    "pattern", ["heap/pages-*", "undo/*.seg", "journal/*.seg", "checkpoint/data.mdb", "changes.sqlite", "identity"]
+    "pattern",
+    slow_after(1, ["heap/pages-*", "undo/*.seg", "journal/*.seg", "checkpoint/data.mdb", "changes.sqlite", "identity"]),
 )
 @pytest.mark.parametrize("fault", ["overwritten", "missing"])
 def test_corrupt_save_is_refused_and_leaves_nothing(save, target, pattern, fault):
