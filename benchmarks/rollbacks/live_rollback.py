@@ -1,8 +1,8 @@
 """Finds and fixes the gold of nine players in each of 1,000 busy rooms of 20 KB, five minutes after it was corrupted.
 
-The game keeps running during a rollback without a moment, its undo, and a rollback with a moment. After each of them,
-every value of every room is compared with a model. Other rooms open and close throughout, and the undo log and the
-archive are full from the start.
+The game keeps running during a search with a period, a search without one, an undo of each, and a rollback to a moment.
+After each of them, every value of every room is compared with a model. Other rooms open and close throughout, and the
+undo log and the archive are full from the start.
 """
 
 from __future__ import annotations
@@ -48,6 +48,7 @@ class Room:
         self.victims = random.Random(seed).sample(range(len(players)), BAD_PLAYERS)
         self.gold_at_moment = {index: players[index]["gold"] for index in self.victims}
         self.last_good_gold: dict[int, int] = {}
+        self.saved_debtor_count = 0
         self.gold_before_rollback: dict[int, int] = {}
         self.expected_gold: dict[int, int] | None = None  # set until the room has verified the current rollback
         self._acknowledged = b""
@@ -55,6 +56,7 @@ class Room:
     async def save(self) -> None:
         await self.space.save(self.game.state)
         self._acknowledged = msgspec.msgpack.encode(self.game.state)
+        self.saved_debtor_count = len(self.last_good_gold)
 
     def step(self) -> None:
         """Plays one turn. Each of the first turns corrupts one more player, who stays in debt."""
@@ -209,12 +211,16 @@ async def _incident(report: Report, stores: list[lastgood.Store], service: Servi
     await asyncio.sleep(1)
     async with asyncio.TaskGroup() as tasks:
         traffic = [tasks.create_task(service.play(room)) for room in service.rooms]
-        await asyncio.sleep(given.age)
-        while any(len(room.last_good_gold) < BAD_PLAYERS for room in service.rooms):
+        damage_started_s = time.monotonic()
+        while any(room.saved_debtor_count < BAD_PLAYERS for room in service.rooms):
             await asyncio.sleep(1)
+        period = {"since": moment, "until": await operator.when("0s ago")}
+        await asyncio.sleep(given.age - (time.monotonic() - damage_started_s))
         report.add("saves_per_room_since_the_damage", [len(service.latencies_s) / given.rooms], "")
         await _find_damage(report, operator)
         request = {"prefix": "room-", "group_size": given.group_size, **SELECTION}
+        undo = await _roll_back(report, "period", operator, service, "last_good_gold", **period, **request)
+        await _roll_back(report, "undo_of_period", operator, service, "gold_before_rollback", to=undo)
         undo = await _roll_back(report, "search", operator, service, "last_good_gold", **request)
         await _roll_back(report, "undo", operator, service, "gold_before_rollback", to=undo)
         await _roll_back(report, "moment", operator, service, "gold_at_moment", to=moment, **request)

@@ -48,9 +48,9 @@ function Preview({ report, body, suggestion }) {
   const { spaces } = report;
   return html`<div id="dry-run">
     <ul class="facts">
-      ${spaces ? html`<li><b>${summarizePreview(report, body)}</b></li>` : html`<${FullRollbackCosts} ...${report} />`}
-      ${spaces && html`<${SelectiveRollbackCosts} ...${report} />`}
+      <${spaces ? SelectiveRollbackCosts : FullRollbackCosts} ...${report} />
       ${report.writes > 0 && html`<${RepairHint} />`}
+      ${spaces && html`<li><b>${summarizePreview(report, body)}</b></li>`}
       ${!report.changed && report.other_authors && html`
         <li>Other changes are by ${report.other_authors.slice(0, AUTHORS_SHOWN).join(", ")}${
         report.other_authors.length > AUTHORS_SHOWN && ", …"}.</li>`}
@@ -99,9 +99,10 @@ function Result({ result, body, previewReport, onClose }) {
   }
   // The request named only the previewed spaces, so its response lacks those that the preview had skipped.
   const skipped = [...new Set([result, previewReport].flatMap((report) => report.without ?? []))];
+  const { incomplete, notice, warnings } = previewReport;
   return html`<${Dialog} title="Roll back" onClose=${onClose}>
     <p class="good" role="status" id="taken-back">${summarizeResult(result, body)}</p>
-    <${Warnings} report=${{ incomplete: previewReport.incomplete, notice: previewReport.notice, ...result, without: skipped }} />
+    <${Warnings} report=${{ incomplete, notice, warnings, ...result, without: skipped }} />
     <footer>
       ${result.undo && html`<button type="button" id="undo" onClick=${() => setUndoing(true)}>Undo …</button>`}
       <button type="button" autofocus onClick=${onClose}>Close</button>

@@ -109,10 +109,10 @@ function summarizeDifferences({ fields, rows, pages_changed: pages }, info) {
 }
 
 const Preview = ({ report, info }) => html`<ul class="facts" id="dry-run">
-  <li>${summarizeDifferences(report, info)}</li>
   ${report.undone > 0 && html`<li>${pluralize(report.undone, "later change")} would be undone.</li>`}
   ${report.authors?.slice(0, NAMES_SHOWN).map((author) => html`
     <li>${pluralize(author.count, "change")} by ${author.program ?? "others"}</li>`)}
   ${report.undone > 0 && html`<${RepairHint} />`}
+  <li>${summarizeDifferences(report, info)}</li>
   <li>The current state is kept as a snapshot, so that you can undo the rollback.</li>
 </ul>`;

@@ -6,7 +6,7 @@ import { activityTitle, formatExactTime, pluralize } from "./format.js";
 import { SpaceRollbackDialog, undoMoment } from "./rollback-space.js";
 import { CancelButton, Dialog, ErrorMessage, Loading, OutdatedPreview, rollbackButtonLabel } from "./components.js";
 import { previewReversal, useRollback } from "./rollback-many.js";
-import { FullRollbackCosts, SelectiveRollbackCosts, Warnings } from "./warnings.js";
+import { FullRollbackCosts, RepairHint, SelectiveRollbackCosts, Warnings } from "./warnings.js";
 
 const MessageDialog = ({ title, onClose, children }) => html`<${Dialog} title=${title} onClose=${onClose}>
   ${children}
@@ -35,11 +35,12 @@ export function ReversalDialog({ entry, onClose }) {
   return html`<${Dialog} title=${`${verb} “${activityTitle(entry)}”?`} onClose=${onClose}>
     <form onSubmit=${submit}>
       <ul class="facts">
+        ${report && html`<${entry.only ? SelectiveRollbackCosts : FullRollbackCosts} ...${report} />`}
+        ${report?.writes > 0 && !entry.undo && html`<${RepairHint} />`}
         <li>This covers <b>${pluralize(entry.spaces, "space")}</b>. ${entry.only
           ? html`Only <b>${entry.only}</b> is restored to its value before that rollback. Other fields are kept.`
           : `Each changed space is restored to its state ${entry.undo ? "before that rollback"
             : `at ${formatExactTime(entry.began, clock.now())}`}.`}</li>
-        ${report && html`<${entry.only ? SelectiveRollbackCosts : FullRollbackCosts} ...${report} />`}
         ${entry.service && html`<li>All users are routed to the previous version of <b>${entry.service}</b>.</li>`}
         <li>The current state of each space is kept as a snapshot, so that you can undo this.</li>
       </ul>

@@ -1,10 +1,10 @@
-"""Puts the caveats of a rollback into words, so that every client shows the same ones."""
+"""Puts the costs and caveats of a rollback into words, so that every client shows the same ones."""
 
 from __future__ import annotations
 
 from typing import Final
 
-from msgspec import UNSET
+from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
 from lastgood.answers import SpacesRolledBack
@@ -12,9 +12,28 @@ from lastgood.answers import SpacesRolledBack
 LISTED_NAMES_MAX: Final = 20
 
 
+def preview_advice(count: int, *, at_most: bool = False, deleted_count: int = 0, is_undo: bool = False) -> str:
+    """Says how many later changes a rollback would discard, and how to keep them."""
+    amount = f"{'at most ' if at_most else ''}{_count(count, 'later change')}"
+    text = f"This {'undo' if is_undo else 'rollback'} would discard {amount}"
+    if deleted_count:
+        text += f" and delete {_count(deleted_count, 'newer space')}"
+    if count and not is_undo:
+        return f"{text}. To keep the good changes, use `lastgood repair` instead."
+    return f"{text}."
+
+
 def with_caveats(result: SpacesRolledBack) -> SpacesRolledBack:
-    """Derives `warnings` from the other fields of a result."""
+    """Derives `advice` and `warnings` from the other fields of a result."""
+    advice: str | UnsetType = UNSET
+    if result.dry_run and (result.changed or result.made or result.writes):
+        is_undo = result.overwritten is not UNSET
+        advice = preview_advice(result.writes, at_most=bool(result.at_most), deleted_count=result.made, is_undo=is_undo)
     warnings = []
+    if result.overwritten is not UNSET and result.writes:
+        verb = "may overwrite" if result.at_most else "overwrites"
+        names = _list_names([*result.overwritten], has_more=sum(result.overwritten.values()) < result.writes)
+        warnings.append(f"This undo {verb} later changes in {names}.")
     if result.unexamined:
         warnings.append(
             f"The search did not examine {_count(result.unexamined, 'version')} after the period. A value may have "
@@ -25,13 +44,15 @@ def with_caveats(result: SpacesRolledBack) -> SpacesRolledBack:
             f"The result is approximate for {_list_names(result.approximate)}. The history has been thinned, so the "
             "search may have missed the last good value."
         )
-    return replace(result, warnings=warnings or UNSET)
+    return replace(result, advice=advice, warnings=warnings or UNSET)
 
 
 def _count(count: int, noun: str) -> str:
     return f"{count:,} {noun}{'' if count == 1 else 's'}"
 
 
-def _list_names(names: list[str]) -> str:
-    suffix = " and other spaces" if len(names) > LISTED_NAMES_MAX else ""
+def _list_names(names: list[str], *, has_more: bool = False) -> str:
+    if not names:
+        return "some spaces"
+    suffix = " and other spaces" if has_more or len(names) > LISTED_NAMES_MAX else ""
     return ", ".join(names[:LISTED_NAMES_MAX]) + suffix
