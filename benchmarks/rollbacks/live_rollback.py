@@ -1,6 +1,6 @@
 """Finds and fixes the gold of nine players in each of 1,000 busy rooms of 20 KB, five minutes after it was corrupted.
 
-The game keeps running during a search with a period, a search without one, an undo of each, and a rollback to a moment.
+The game keeps running during a search without a period, a search with one, an undo of each, and a rollback to a moment.
 After each of them, every value of every room is compared with a model. Other rooms open and close throughout, and the
 undo log and the archive are full from the start.
 """
@@ -219,10 +219,10 @@ async def _incident(report: Report, stores: list[lastgood.Store], service: Servi
         report.add("saves_per_room_since_the_damage", [len(service.latencies_s) / given.rooms], "")
         await _find_damage(report, operator)
         request = {"prefix": "room-", "group_size": given.group_size, **SELECTION}
-        undo = await _roll_back(report, "period", operator, service, "last_good_gold", **period, **request)
-        await _roll_back(report, "undo_of_period", operator, service, "gold_before_rollback", to=undo)
         undo = await _roll_back(report, "search", operator, service, "last_good_gold", **request)
         await _roll_back(report, "undo", operator, service, "gold_before_rollback", to=undo)
+        undo = await _roll_back(report, "period", operator, service, "last_good_gold", **period, **request)
+        await _roll_back(report, "undo_of_period", operator, service, "gold_before_rollback", to=undo)
         await _roll_back(report, "moment", operator, service, "gold_at_moment", to=moment, **request)
         for task in traffic:
             task.cancel()
