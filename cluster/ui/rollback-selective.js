@@ -37,8 +37,7 @@ function describeOrigin({ versions, at, lvc }) {
 function caveat({ only, where }, suggestion) {
   if ((only || suggestion) && !where) {
     return html`There is no condition, so undamaged values${only && ` of ${only}`} would be rolled back too.${" "}
-      <code>lastgood repair</code> can correct only the damaged ones.
-      ${suggestion?.savedEarlier && " This version also saved before the examined period, so the restored values may be damaged too."}`;
+      <code>lastgood repair</code> can correct only the damaged ones.`;
   }
   return suggestion?.baseline_saves > 0 && where === suggestion.where
     && "The compared saves have this change too, so the condition may also match valid values.";
@@ -54,6 +53,8 @@ function Preview({ report, body, suggestion }) {
       ${!report.changed && report.other_authors && html`
         <li>Other changes are by ${report.other_authors.slice(0, AUTHORS_SHOWN).join(", ")}${
         report.other_authors.length > AUTHORS_SHOWN && ", …"}.</li>`}
+      ${body.until && html`<li>The period is ${formatExactTime(body.since, clock.now())} to${" "}
+        ${formatExactTime(body.until, clock.now())}.</li>`}
       ${targetTime(report) && html`
         <li>The moment is <time datetime=${report.to} title=${report.to}>${formatExactTime(report.to, clock.now())}</time>.</li>`}
     </ul>
@@ -113,7 +114,7 @@ function Result({ result, body, previewReport, onClose }) {
 /**
  * Covers the spaces with `prefix`, or those in `names`. `since` and `by` are the initial target moment and author, and
  * `authors` are offered for completion. `suggestion` is a row of unusual changes, whose rollback is previewed
- * immediately.
+ * immediately and limited to its `period`.
  */
 export function SelectiveRollbackDialog({ prefix = "", names, since = "", by = "", authors = [], suggestion, onClose }) {
   const [where, setWhere] = useState(suggestion?.where ?? "");
@@ -138,6 +139,7 @@ export function SelectiveRollbackDialog({ prefix = "", names, since = "", by = "
       only,
       changed_by: fieldText("by"),
       to: targetsLastGood ? "" : resolveTimeInput(fieldText("to"), clock.now(), since),
+      ...(targetsLastGood && suggestion?.period),
     };
     const nonEmptyOptions = Object.fromEntries(Object.entries(options).filter(([, value]) => value));
     const body = { ...(names ? { names } : { prefix: fieldText("prefix") }), ...nonEmptyOptions };

@@ -2,13 +2,28 @@
 import { html, useEffect, useRef, useState } from "./html.js";
 import { get } from "./session.js";
 import { useLoad } from "./store.js";
-import { formatCount } from "./format.js";
+import { formatCount, pluralize } from "./format.js";
 import { ErrorMessage, SpaceLinks, WriteButton } from "./components.js";
 import { SelectiveRollbackDialog } from "./rollback-selective.js";
 
 const Example = ({ space, lvc, before, after }) => html`
   <${SpaceLinks} spaces=${[{ space, back: `lvc:${lvc}` }]} />
     <span class="fields">${before}${before && after && " → "}<b>${after}</b></span>`;
+
+const shellQuote = (text) => `'${text.replaceAll("'", "'\\''")}'`;
+
+/** The same command that `lastgood changed --fields` suggests. */
+function RepairSuggestion({ comparison: { by, before, last, deleted }, prefix }) {
+  const name = `fix-${before.slice(0, 19).replace(/[-:]/g, "").replace("T", "-")}`;
+  const options = [`--prefix ${shellQuote(prefix)}`, `--since ${before}`, last && `--until ${last}`,
+    deleted === 0 && "--ignore-deleted", "--exact-steps", "--run 'python3 fix.py'", "--dry-run"];
+  return html`<p>A repair keeps all valid changes. Write <code>fix.py</code> as <code>lastgood repair --help</code>${" "}
+      describes, and preview it:</p>
+    <p><code class="command">lastgood repair ${name} ${options.filter(Boolean).join(" ")}</code></p>
+    ${deleted > 0 && html`<p class="dim"><code>--ignore-deleted</code> is omitted, because ${by} may have deleted${" "}
+      ${pluralize(deleted, "space")} by mistake. The repair lists deleted spaces. Restore them, or add the option if they${" "}
+      were closed normally.</p>`}`;
+}
 
 function FieldTable({ comparison, onPreview }) {
   const hasBaseline = comparison.baseline !== "none";
@@ -26,7 +41,7 @@ function FieldTable({ comparison, onPreview }) {
       <td class="number half" data-label=${comparison.by}><b>${formatCount(row.saves)}</b></td>
       ${hasBaseline && html`<td class="number half" data-label=${baseline}>${formatCount(row.baseline_saves)}</td>`}
       <td class="grow">${row.example && html`<${Example} ...${row.example} />`}</td>
-      <td>${(row.where || comparison.before) && html`<${WriteButton} onClick=${() => onPreview(row)}>Preview rollback …<//>`}</td>
+      <td>${row.where && comparison.last && html`<${WriteButton} onClick=${() => onPreview(row)}>Preview rollback …<//>`}</td>
     </tr>`)}</tbody>
   </table>`;
 }
@@ -37,10 +52,7 @@ export function UnusualChanges({ by, since, until, prefix, onClose }) {
   const [query] = useState(() => new URLSearchParams({ changed_by: by, since, ...(until && { until }), prefix }));
   const { value: comparison, problem } = useLoad((signal) => get(`v1/changes/fields?${query}`, signal), []);
   const [suggestion, setSuggestion] = useState(null);
-  const preview = (row) => {
-    const isWholeState = row.path === "*" && !row.where;  // a rollback of only `*` would not restore lost members
-    setSuggestion({ ...row, path: isWholeState ? "" : row.path, savedEarlier: comparison.saved_earlier });
-  };
+  const preview = (row) => setSuggestion({ ...row, period: { since: comparison.before, until: comparison.last } });
   const section = useRef(null);
   useEffect(() => {
     section.current.scrollIntoView({ block: "nearest" });
@@ -52,6 +64,7 @@ export function UnusualChanges({ by, since, until, prefix, onClose }) {
     ${!comparison && !problem && html`<p class="dim">Comparing saves …</p>`}
     ${comparison && html`
       <p>${comparison.summary}</p>
+      ${comparison.unusual.length > 0 && html`<${RepairSuggestion} comparison=${comparison} prefix=${prefix} />`}
       <${FieldTable} comparison=${comparison} onPreview=${preview} />
       ${comparison.new_fields.length > 0 && html`<p>New fields: ${comparison.new_fields.map((path) => html`
         <code>${path}</code> `)}</p>`}

@@ -74,6 +74,8 @@ class ChangedFields(Struct, frozen=True, kw_only=True):
     baseline_sampled: Number of saves of the baseline that were examined.
     summary: These numbers as a sentence.
     before: The instant before the first of its saves in the period (RFC 3339); null if there was none.
+    last: The time of the last of its saves in the period (RFC 3339); null if there was none.
+    deleted: Number of spaces that it deleted in the period, or that an unknown author deleted between its saves.
     saved_earlier: Whether saves by the same author were found before the period.
     unusual: Up to 20 fields, most unusual first.
     changed: If nothing is unusual or there is no baseline, the 20 fields that changed most often.
@@ -93,6 +95,8 @@ class ChangedFields(Struct, frozen=True, kw_only=True):
     baseline_sampled: int
     summary: str
     before: str | None
+    last: str | None = None
+    deleted: int | None = None
     saved_earlier: bool
     unusual: list[FieldFinding]
     changed: list[FieldFinding]
