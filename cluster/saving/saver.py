@@ -29,6 +29,7 @@ from lastgood_server.cluster.storage.save_marker import SaveMarker, write_marker
 from lastgood_server.cluster.system import System
 from lastgood_server.cluster.threads import Pool, in_thread
 from lastgood_server.cluster.transfer.fetcher import Fetcher
+from lastgood_server.cluster.transfer.frames import SAVE_PURPOSE
 from lastgood_server.cluster.transfer.host import PROGRESS_DIRECTORY
 from lastgood_server.cluster.transfer.loop_calls import LoopCalls
 from lastgood_server.cluster.transfer.rate_limit import TokenBucket
@@ -37,7 +38,6 @@ from lastgood_server.cluster.transfer.settings import TransferContext, TransferS
 from lastgood_server.node.checkpoint.verify import VerifyReport
 from lastgood_server.node.log.levels import CLUSTER_RESTORE
 
-PURPOSE: Final = "save"  # in the members' lists of transfers
 HASH_THREADS: Final = 2
 FIRST_CONTACT_TIMEOUT_S: Final = 10.0  # short, because a failure is probably a mistake in the configuration
 PROGRESS_INTERVAL_S: Final = 0.2
@@ -57,6 +57,7 @@ class SaveResult(NamedTuple):
 
     log_index: int
     spaces: int
+    deleted_spaces: int
     snapshots: int
     stored_bytes: int
     state_received_bytes: int
@@ -95,7 +96,7 @@ class Saver:
             tls=tls.peer_client if tls is not None else None,
             threads=system.threads,
             sockets=system.sockets,
-            purpose=PURPOSE,
+            purpose=SAVE_PURPOSE,
         )
         self._members = SourceMembers(config, self._context)
         self._transfers = TransferRegistry(
@@ -119,7 +120,7 @@ class Saver:
             watching = asyncio.create_task(self._members.watch())
             cleanup.callback(watching.cancel)
 
-            lost_gaps = await self._copy(source, marker, pool)
+            space_count, lost_gaps = await self._copy(source, marker, pool)
             watching.cancel()
             self._on_progress(SaveProgress("verification"))
             verify = partial(save_directory.verify_save, system.disk, directory, self._show_verification)
@@ -128,7 +129,8 @@ class Saver:
             write_marker(system.disk, directory, replace(marker, completed_index=index, completed_ms=system.wall_ms()))
         return SaveResult(
             log_index=index,
-            spaces=report.spaces,
+            spaces=space_count,
+            deleted_spaces=report.spaces - space_count,
             snapshots=report.snapshots,
             stored_bytes=report.page_bytes + report.undo_bytes + report.archive_bytes,
             state_received_bytes=self._transfers.counters.received_bytes,
@@ -164,8 +166,8 @@ class Saver:
         write_marker(disk, self._directory, marker)
         return marker
 
-    async def _copy(self, source: Source, marker: SaveMarker, pool: Pool) -> int:
-        """Copies the state and then the history. Returns the number of ranges of history that no member has."""
+    async def _copy(self, source: Source, marker: SaveMarker, pool: Pool) -> tuple[int, int]:
+        """Copies the state and then the history. Returns the numbers of existing spaces and of lost gaps."""
         system = self._system
         post = self._loop.call_soon_threadsafe
         with ExitStack() as cleanup:
@@ -199,10 +201,11 @@ class Saver:
                 restart_log_at(storage.journal, base)
                 storage.journal.sync_now()
 
+            space_count = len(storage.machine.registry.by_name)
             if history is None:
-                return 0
+                return space_count, 0
             await self._supervise(history.run(), partial(self._history_progress, history))
-            return history.status().lost_gaps
+            return space_count, history.status().lost_gaps
 
     def _make_fetcher(self, storage: NodeStorage, pool: Pool) -> Fetcher:
         system = self._system

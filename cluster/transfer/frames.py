@@ -33,6 +33,7 @@ PAGES_BYTES_MAX: Final = 512 * 1024
 # The size of a HAVE_SPACES frame. Each one gets a response, so that a slow link does not time out.
 SPACES_FRAME_BYTES: Final = 64 * 1024
 SPACES_BYTES_MAX: Final = 64 << 20  # all HAVE_SPACES frames together, enough for four million spaces
+SAVE_PURPOSE: Final = "save"  # in the HELLO of `lastgood cluster save`
 BODY_BYTES_MAX: Final = 1024 * 1024  # A header that announces a larger body is invalid.
 LEAF_REQUEST: Final = np.dtype([("leaf", "<u4"), ("since", "<u8")])
 # A request for a page to repair: its digest, and where it was last seen. A uid of 0 means that this is unknown.

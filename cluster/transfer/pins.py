@@ -23,7 +23,7 @@ import numpy as np
 
 from lastgood_server.cluster.telemetry.logs import get_log
 from lastgood_server.cluster.threads import Threads
-from lastgood_server.cluster.transfer.frames import GetManifest, TransferHello
+from lastgood_server.cluster.transfer.frames import SAVE_PURPOSE, GetManifest, TransferHello
 from lastgood_server.cluster.transfer.registry import Tracked, TransferRegistry
 from lastgood_server.cluster.transfer.source import PinnedCheckpoint, StateSource
 from lastgood_server.cluster.transfer.wire import TransferSocket
@@ -121,7 +121,9 @@ class CheckpointPins:
     ) -> PinnedTransfer:
         """Pins `checkpoint` for a transfer, and registers the connection."""
         with self._lock:
-            list_entry = self._registry.start(hello.transfer, purpose=hello.purpose, direction="out", peer=hello.node)
+            # A save uses the name of a member, but that member receives nothing.
+            peer = hello.purpose if hello.purpose == SAVE_PURPOSE else hello.node
+            list_entry = self._registry.start(hello.transfer, purpose=hello.purpose, direction="out", peer=peer)
             transfer = self._transfers.setdefault(hello.transfer, PinnedTransfer(list_entry))
             if transfer.checkpoint is not checkpoint:
                 self._unpin(transfer)
@@ -136,7 +138,7 @@ class CheckpointPins:
                 unclaimed_checkpoint, _ = self._unclaimed_checkpoint
                 if unclaimed_checkpoint is checkpoint:
                     self._unclaimed_checkpoint = None
-        list_entry.activity = f"{hello.node} is not requesting pages; see that node's transfer list for the reason"
+        list_entry.activity = f"{peer} is not requesting pages; see its transfer list or its output for the reason"
         list_entry.update(state="running", reason=None, resumes=list_entry.row.resumes + is_resumed)
         self._registry.emit_event("transfer.resumed" if is_resumed else "transfer.started", list_entry)
         return transfer

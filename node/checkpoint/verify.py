@@ -99,6 +99,7 @@ class _Verifier:
         self._store: CheckpointStore | None = None
         self._leaves: dict[int, _LeafSummary] = {}  # by leaf id
         self._heap_files: dict[int, File | None] = {}  # by page size; None if the file is missing
+        self._reported_missing_sizes: set[int] = set()  # a missing file is one error, and not one for each page
 
     def run(self) -> VerifyReport:
         report = self.report
@@ -183,9 +184,14 @@ class _Verifier:
         if page_size not in self._heap_files:
             self._heap_files[page_size] = self.disk.open(path) if self.disk.exists(path) else None
         file = self._heap_files[page_size]
+        if file is None:
+            if slots.any() and page_size not in self._reported_missing_sizes:
+                self._reported_missing_sizes.add(page_size)
+                self.report.damages.append(Corrupt(path, 0, "a file of pages", "no file"))
+            return
 
         def read_slots(first_slot: int, count: int) -> bytes:
-            return read_or_empty(file, count * page_size, first_slot * page_size) if file is not None else b""
+            return read_or_empty(file, count * page_size, first_slot * page_size)
 
         is_intact = match_digests(read_slots, page_size, slots, digests)
         self.report.pages += len(is_intact)

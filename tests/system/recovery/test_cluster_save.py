@@ -289,11 +289,16 @@ def test_save_uses_no_raft_port_and_cannot_be_started_or_overwritten(started, tm
     user = User(cluster, tmp_path)
     directory = tmp_path / "save"
     config = load_config(str(config_of(cluster)), {})
+    with connect(cluster) as store:
+        Rooms(store).save(1)
+        store.space("room-1").delete()
     with socket.create_server(("127.0.0.1", 0)) as raft_port:
         raft_port.setblocking(False)
         peer = dataclasses.replace(config.advertised, raft=f"127.0.0.1:{raft_port.getsockname()[1]}")
         (tmp_path / "node.toml").write_text(config_to_toml(config, peers=[peer], data=str(directory)))
-        user.run("cluster", "save", directory, "--config", "node.toml")
+        result = user.json("cluster", "save", directory, "--config", "node.toml")
+        assert (result["spaces"], result["deleted_spaces"]) == (2, 1)
+        assert [row["peer"] for row in user.json("transfers")] == ["save"]
         with pytest.raises(BlockingIOError):
             raft_port.accept()
     assert directory.stat().st_mode & 0o777 == 0o700
@@ -305,9 +310,13 @@ def test_save_uses_no_raft_port_and_cannot_be_started_or_overwritten(started, tm
     assert "another cluster" in user.run(*save_command(started(), directory), code=1)
     assert read_marker(RealDisk(), str(directory)) == marker
     assert "running node" in user.run(*save_command(cluster, Path(cluster.node("n1").data)), code=1)
+    restore_options = "--data", tmp_path / "new", "--as", "new"
+    assert "not a cluster save" in user.run("cluster", "restore", cluster.node("n1").data, *restore_options, code=1)
     assert "is not empty" in user.run(*save_command(cluster, tmp_path), code=1)
 
     user.run("verify", directory)
+    (directory / "heap" / "pages-4096").unlink()
+    assert user.run("verify", directory, code=1).count("DAMAGED") == 1
     (directory / "changes.sqlite").unlink()
     assert "changes.sqlite" in user.run("verify", directory, code=1)
 

@@ -119,7 +119,8 @@ class BackupJob:
                 return
             raise lastgood.NotFound(f"no space begins with {prefix!r}")
 
-        await warn_of_open_updates(store, self._selection.spaces, prefix, self._out.say)
+        advice = "back up again once it has ended"
+        await warn_of_open_updates(store, self._selection.spaces, prefix, self._out.say, advice=advice)
         updates_at_start = await store.updates.list(limit=LIST_MAX)
         self.report.set_space_count(len(infos))
         results = await self._back_up_current_state(store, repository, scope, infos, last_run)

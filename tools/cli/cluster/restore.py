@@ -24,7 +24,7 @@ from lastgood_server.tools.cli.cluster.restore_storage import (
     content_of,
     copy_files,
     discard_content,
-    inspect_save,
+    open_save,
     start_new_cluster,
 )
 from lastgood_server.tools.cli.nodes.verify import verify_data
@@ -63,10 +63,7 @@ def restore(directory: Path, target: Path, cluster_id: str, is_copy: bool, as_js
     if target.is_relative_to(directory):
         raise click.UsageError(f"--data {target} is inside the save {directory}, which must not be modified")
     try:
-        with ExitStack() as locks:
-            with suppress(FileNotFoundError):  # A running save would have created the lock file.
-                locks.callback(DirectoryLock.take(directory, shared=True).release)
-            save = inspect_save(directory)
+        with open_save(directory) as save:
             _check_request(save, cluster_id, is_copy=is_copy)
             restored_state = _restore_into(system, save, target, cluster_id, is_copy=is_copy, out=out)
     except FolderBusy as error:

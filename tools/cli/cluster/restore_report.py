@@ -115,8 +115,9 @@ class RestoreReport:
             )
         if open_updates := self.state.open_updates:
             warnings.append(
-                "these updates are open, and will roll back at their deadlines or without their holders unless you "
-                f"confirm them with `lastgood update confirm`: {_enumerate([*map(_update_text, open_updates)])}"
+                "these updates are open, and will roll back at their deadlines, or sooner if the program that holds "
+                "them does not reconnect. To keep them, confirm them with "
+                f"`lastgood update confirm`: {_enumerate([*map(_update_text, open_updates)])}"
             )
         return warnings
 

@@ -12,8 +12,8 @@ from __future__ import annotations
 
 import asyncio
 import shutil
-from collections.abc import Callable
-from contextlib import closing
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -22,8 +22,8 @@ from lastgood.api.fleet import is_fleet_map
 from lastgood.api.operation import FLEET_MAP
 from lastgood_server.cluster import identity as identities
 from lastgood_server.cluster.identity import Identity
-from lastgood_server.cluster.storage.directory_lock import LOCK_NAME
-from lastgood_server.cluster.storage.save_marker import SaveMarker, read_marker
+from lastgood_server.cluster.storage.directory_lock import LOCK_NAME, DirectoryLock
+from lastgood_server.cluster.storage.save_marker import MARKER_FILE, SaveMarker, is_save, read_marker
 from lastgood_server.cluster.system import System
 from lastgood_server.node.archive.worker import CHANGES_FILE, SAMPLES_FILE
 from lastgood_server.node.checkpoint.probe import probe_checkpoint
@@ -99,14 +99,26 @@ class RestoredState:
     open_updates: list[UpdateInfo]
 
 
-def inspect_save(directory: Path) -> Save:
-    """Reads a save without modifying it. Raises UnusableSave, Corrupt, NewerLevel or OSError."""
+@contextmanager
+def open_save(directory: Path) -> Iterator[Save]:
+    """Reads a save without modifying it, and keeps `lastgood cluster save` from changing it during the block.
+
+    Raises UnusableSave, FolderBusy, Corrupt, NewerLevel or OSError.
+    """
+    with ExitStack() as locks:
+        if is_save(ReadOnlyDisk(), str(directory)):
+            with suppress(FileNotFoundError):  # A running save would have created the lock file.
+                locks.callback(DirectoryLock.take(directory, shared=True).release)
+        yield _inspect_save(directory)
+
+
+def _inspect_save(directory: Path) -> Save:
     disk = ReadOnlyDisk()
     marker = read_marker(disk, str(directory))
     if marker is None:
-        raise UnusableSave(
-            f"{directory} is not a cluster save; to make a cluster of a node's data directory, use `lastgood recover`"
-        )
+        is_data_directory = (directory / identities.IDENTITY_FILE).exists()
+        advice = "; to make a cluster of a node's data directory, use `lastgood recover`" if is_data_directory else ""
+        raise UnusableSave(f"{directory} is not a cluster save, because it has no file `{MARKER_FILE}`{advice}")
     if not marker.completed_ms:
         raise UnusableSave(f"the first save into {directory} has not completed: run `lastgood cluster save` again")
     identity = identities.read(disk, str(directory))

@@ -28,7 +28,6 @@ from lastgood_server.tools.cli.output import (
     Progress,
     escape_controls,
     format_count,
-    shell_quote,
     size_text,
     warn,
 )
@@ -149,10 +148,11 @@ def _print_result(out: Output, directory: Path, config: NodeConfig, result: Save
     received_bytes = result.state_received_bytes + result.history_received_bytes
 
     def print_text() -> None:
-        out.say(f"saved and verified cluster {config.cluster_id} in {shell_quote(str(directory))}")
-        out.say(
-            f"{format_count(result.spaces, 'space')}, {format_count(result.snapshots, 'snapshot')}, "
-            f"{size_text(result.stored_bytes)} with history; {size_text(received_bytes)} transferred"
+        out.paragraph(
+            f"Saved and verified cluster {config.cluster_id} in {directory}: {format_count(result.spaces, 'space')}, "
+            f"{format_count(result.deleted_spaces, 'deleted space')} and {format_count(result.snapshots, 'snapshot')}. "
+            f"With history, the save holds {size_text(result.stored_bytes)}; this run transferred "
+            f"{size_text(received_bytes)}."
         )
 
     document = {"directory": str(directory), "cluster_id": config.cluster_id, **result._asdict()}

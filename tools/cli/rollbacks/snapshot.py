@@ -58,7 +58,7 @@ def create(
 
     async def take_snapshots(store: lastgood.Store) -> lastgood.Snapshot | lastgood.Cut:
         if label is not None:
-            await warn_of_open_updates(store, spaces, prefix)
+            await warn_of_open_updates(store, spaces, prefix, advice="take another snapshot once it has ended")
         if is_bulk:
             names = None if prefix is not None else spaces
             return await store.snapshot_many(names, prefix=prefix, label=label, **options)

@@ -241,14 +241,19 @@ async def warn_of_open_updates(
     spaces: Sequence[str],
     prefix: str | None = None,
     print_warning: Callable[[str], object] = _print_to_stderr,
+    *,
+    advice: str = "",
 ) -> None:
-    """Warns if a space is in an open update, because a copy keeps the update's writes even after a rollback."""
+    """Warns if a space is in an open update, because a copy keeps the update's writes even after a rollback.
+
+    A command that does not accept SPACE@MOMENT passes its own `advice`.
+    """
     for update in await store.updates.list(limit=LIST_MAX):
         if _covers_any(update, spaces, prefix) and update.state == "open":
             state_before = f"{spaces[0] if spaces else 'SPACE'}@update:{update.label}"
             print_warning(
-                f"update {update.label!r} is open: this copy keeps the update's writes even if it is rolled back; use "
-                f"{state_before} to exclude them"
+                f"update {update.label!r} is open: this copy keeps the update's writes even if it is rolled back; "
+                + (advice or f"use {state_before} to exclude them")
             )
 
 
