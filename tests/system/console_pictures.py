@@ -19,7 +19,7 @@ from tests.system import bad_deploy, browser
 
 FOLDER = Path(__file__).resolve().parents[2] / "docs" / "images"
 COLOURS = 256  # enough for a page without photos, in a third of the bytes
-WIDE, PHONE = (1440, 818), (390, 760)
+WIDE, PHONE = (1440, 900), (390, 760)
 PAUSE_S = 1.3  # between batches of saves, so that the incident fills most of the start page's ten minutes
 
 
