@@ -7,6 +7,7 @@ const HEIGHT = 132;
 const MARKER_Y = 18;
 const AXIS_Y = 108;
 const BARS_TOP_Y = 40;
+const RECOVERY_LVC_JUMP = 2 ** 40; // a recovery skips this many version numbers
 const COLUMN_PX = 4;
 const LETTER_PX = 6.5;
 const DRAG_MIN_PX = 12;
@@ -32,7 +33,7 @@ function computeBars(versions, x, width, survives) {
   const barsByColumn = new Map();
   let previous = null;
   for (const version of [...versions.values()].sort((a, b) => a.lvc - b.lvc)) {
-    const writeCount = previous ? version.lvc - previous.lvc : 1;
+    const writeCount = previous ? (version.lvc - previous.lvc) % RECOVERY_LVC_JUMP : 1;
     const lastColumn = Math.floor(x(version.at) / COLUMN_PX);
     const firstColumn = writeCount > 1 ? Math.floor(x(previous.at) / COLUMN_PX) : lastColumn;
     for (let column = Math.max(0, firstColumn); column <= Math.min(width / COLUMN_PX, lastColumn); column++) {

@@ -15,6 +15,7 @@ from lastgood.connection.calls import LISTING_LIMIT_MAX
 from lastgood.repair.history import states_between
 from lastgood.repair.outcome import Leave
 from lastgood.repair.protocols import RepairHandle
+from lastgood.repair.thinning import RECOVERY_LVC_JUMP
 from lastgood.requests import ListVersions
 
 UNKNOWN_TARGET_LVC: Final = 0  # a rollback with an unknown target is assumed to have discarded every version
@@ -53,6 +54,13 @@ async def find_rollback_targets(space: RepairHandle, lvc: int, time: datetime | 
 
 async def _list_rollbacks(space: RepairHandle, after_lvc: int, last_lvc: int) -> list[answers.Version]:
     """Lists the rollbacks in a range. Each begins a new epoch, so a range within one epoch can be skipped."""
+    recovery_lvc = last_lvc - last_lvc % RECOVERY_LVC_JUMP
+    if after_lvc < recovery_lvc:  # the numbers that a recovery has skipped cannot be bisected
+        older_versions = await space.store.ask(ListVersions(space=space.name, before=recovery_lvc + 1, limit=1))
+        older_lvc = max([after_lvc, *(version.lvc for version in older_versions)])
+        renumbered_lvc = recovery_lvc + older_lvc % RECOVERY_LVC_JUMP
+        older_rollbacks = await _list_rollbacks(space, after_lvc, older_lvc)
+        return older_rollbacks + await _list_rollbacks(space, renumbered_lvc, last_lvc)
     if last_lvc - after_lvc <= LINEAR_SEARCH_MAX:
         versions = await _list_versions(space, after_lvc, last_lvc)
         rollback_versions = [version for version in versions if version.kind == "rollback"]
@@ -104,7 +112,7 @@ async def find_transaction(space: RepairHandle, tx_id: str, after_lvc: int, last
                 return version.lvc
         last_lvc = versions[-1].lvc - 1
     # The archive may still have the states of the versions that are no longer listed.
-    unknown_count = last_lvc - after_lvc
+    unknown_count = (last_lvc - after_lvc) % RECOVERY_LVC_JUMP
     async for states in states_between(space, after_lvc, last_lvc):
         for state in states:
             if state.tx_id == tx_id:

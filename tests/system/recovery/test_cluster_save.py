@@ -42,7 +42,7 @@ main()
 REPAIR = """
 import json, sys
 for case in map(json.loads, sys.stdin):
-    print(json.dumps(case | {"now": case["now"] | {"gold": case["good"]["gold"]}}), flush=True)
+    print(json.dumps(case | {"now": case["now"] | {"gold": case["before"]["gold"]}}), flush=True)
 """
 
 

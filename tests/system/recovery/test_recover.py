@@ -24,7 +24,7 @@ from lastgood_server.tools.cli.main import cli
 from lastgood_server.tools.cli.nodes.recover_storage import inspect_survivor
 from lastgood_server.tools.local import LocalClusterError
 from tests import tars
-from tests.system.contract_client import get
+from tests.system.contract_client import get, get_json
 from tests.system.recovering import recover, set_cluster
 from tests.system.users import User
 from tests.waiting import until
@@ -32,6 +32,11 @@ from tests.waiting import until
 pytestmark = pytest.mark.cluster
 PATIENCE_S = 60
 STORED = Path(__file__).parents[2] / "compat" / f"level-{LEVEL}" / "data.tar.xz"  # of stopped nodes
+RESET_TO_BEFORE = """
+import json, sys
+for case in map(json.loads, sys.stdin):
+    print(json.dumps({"space": case["space"], "now": case["before"]}), flush=True)
+"""
 KILLED = """
 import os, signal, sys
 from lastgood_server.cluster import identity
@@ -138,6 +143,43 @@ def test_archive_stays_readable_across_a_recovery(started) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.slow
+def test_versions_counts_and_repairs_reach_across_recoveries(started, tmp_path: Path) -> None:
+    cluster = started()
+    user = User(cluster, tmp_path)
+    with connect(*cluster.endpoints) as store:
+        rooms = {name: store.space(name, create=True) for name in ("idle", "damaged", "rolled-back")}
+        for room in rooms.values():
+            room.save({"gold": 1})
+        time.sleep(0.05)
+        since = datetime.now(UTC).isoformat(timespec="milliseconds")
+        time.sleep(0.05)
+        for name in ("damaged", "rolled-back"):
+            rooms[name].save({"gold": -1})
+        user.run("rollback", "rolled-back", "lvc:1")
+        for snapshot in list(rooms["rolled-back"].snapshots()):  # leaves only the version as its trace
+            user.run("snapshot", "delete", "rolled-back", snapshot.id)
+        rooms["rolled-back"].load()
+        rooms["rolled-back"].save({"gold": 5})
+    for cluster_id in ("second", "third"):
+        cluster.stop()
+        recover(cluster, "n1", cluster_id)
+        cluster.start()
+        cluster.wait_ready()
+    with connect(*cluster.endpoints) as store:
+        room = store.space("damaged")
+        room.load()
+        newest_lvc = room.save({"gold": -2}).lvc
+        versions = get_json(f"{cluster.endpoints[0]}/v1/spaces/damaged/versions")
+        assert [version["lvc"] for version in versions] == [newest_lvc, 2, 1]
+        assert "5 changes in 2 of 3 spaces" in user.run("changed", "--since", since)
+
+        (tmp_path / "repair.py").write_text(RESET_TO_BEFORE)
+        options = "--prefix", "", "--since", since, "--run", f"{sys.executable} repair.py"
+        assert "rolled-back: it was rolled back since" in user.run("repair", "gold", *options, code=1)
+        assert [store.space(name).load()["gold"] for name in rooms] == [1, 1, 5]
+
+
 def test_interrupted_recovery_can_be_rerun(tmp_path: Path) -> None:
     """Rerunning the command either completes the recovery or reports that it is already complete."""
     tars.unpack(STORED, tmp_path)
