@@ -48,6 +48,13 @@ class ThinningCheck:
             lvc -= 1
         return False
 
+    async def rollback_target(self, lvc: int) -> int | None:
+        """Returns the version that a rollback restored when it created `lvc`, or None if that is not a rollback."""
+        version = await self._find_version(lvc)
+        if version is None or version.kind != "rollback":
+            return None
+        return version.to_lvc or 0
+
     async def _find_version(self, lvc: int) -> Version | None:
         if lvc not in self._cached_versions:
             request = ListVersions(

@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 GUIDE = Path(__file__).parents[3] / "docs" / "bad-deploy.md"
 
 
-def follow_recipe(heading, cluster, directory, since, until):
+def follow_recipe(heading, cluster, directory, since, until, options=""):
     section = GUIDE.read_text(encoding="utf-8").partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
     for name, source in re.findall(r"```python\n# (\S+)\n(.*?)```", section, re.S):
         (directory / name).write_text(source)
@@ -27,7 +27,7 @@ def follow_recipe(heading, cluster, directory, since, until):
         "SINCE": since,
         "UNTIL": until,
     }
-    subprocess.run(["sh", "-ec", commands], cwd=directory, env=environment, check=True)
+    subprocess.run(["sh", "-ec", f"{commands.rstrip()} {options}"], cwd=directory, env=environment, check=True)
 
 
 def moment(store):
@@ -94,6 +94,37 @@ def test_replay_corrects_old_and_new_rooms_and_skips_those_that_it_cannot_replay
     assert re.findall(r"left: (\S+): a (request|save)", capfd.readouterr().out) == [
         ("room-edited", "save"),
         ("room-overspent", "request"),
+    ]
+
+
+def test_replay_passes_over_repairs_and_rollbacks_only_if_they_were_undone(started, tmp_path, capfd):
+    cluster = started()
+    (tmp_path / "game.py").write_text(GAME)
+    names = ["room-repair", "room-field", "room-whole", "room-edited", "room-kept-repair", "room-kept-rollback"]
+    with lastgood.sync.connect(cluster.endpoints) as store:
+        for name in names:
+            store.put(name, {"gold": 10})
+        since = moment(store)
+        for name in names:
+            store.put(name, {"gold": 110, "request": {"id": 1, "gold": 10}})
+        midway = moment(store)
+        for name in names:
+            store.put(name, {"gold": 105, "request": {"id": 2, "gold": -5}})
+        for name in ("room-repair", "room-kept-repair"):
+            store.repair(name, lambda room: room["now"] | {"gold": 1}, names=[name], since=since)
+        store.undo_repair("room-repair")
+        for _ in range(2):
+            store.rollback(to=store.rollback(names=["room-field"], where="gold > 100", only="gold").undo)
+        store.rollback(to=store.rollback(names=["room-whole", "room-edited"], to=midway).undo)
+        store.put("room-edited", store.space("room-edited").load() | {"gold": 7})
+        store.rollback(names=["room-kept-rollback"], to=midway)
+        with pytest.raises(subprocess.CalledProcessError):
+            follow_recipe("Replay the requests", cluster, tmp_path, since, "", "--rolled-back-too")
+        assert [store.space(name).load()["gold"] for name in names] == [15, 15, 15, 7, 1, 110]
+    assert re.findall(r"left: (\S+): a (repair|save)", capfd.readouterr().out) == [
+        ("room-edited", "save"),
+        ("room-kept-repair", "repair"),
+        ("room-kept-rollback", "repair"),
     ]
 
 
