@@ -100,10 +100,11 @@ function Result({ result, body, previewReport, onClose }) {
   }
   // The request named only the previewed spaces, so its response lacks those that the preview had skipped.
   const skipped = [...new Set([result, previewReport].flatMap((report) => report.without ?? []))];
-  const { incomplete, notice, warnings } = previewReport;
+  const { incomplete, notice } = previewReport;
+  const { warnings } = result.warnings?.length ? result : previewReport;
   return html`<${Dialog} title="Roll back" onClose=${onClose}>
     <p class="good" role="status" id="taken-back">${summarizeResult(result, body)}</p>
-    <${Warnings} report=${{ incomplete, notice, warnings, ...result, without: skipped }} />
+    <${Warnings} report=${{ incomplete, notice, ...result, warnings, without: skipped }} />
     <footer>
       ${result.undo && html`<button type="button" id="undo" onClick=${() => setUndoing(true)}>Undo …</button>`}
       <button type="button" autofocus onClick=${onClose}>Close</button>

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import Final
 
-from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
 from lastgood.answers import SpacesRolledBack
 
 LISTED_NAMES_MAX: Final = 20
+REASON_OUTSIDE_PERIOD: Final = "did not go from good to bad within the period"
 
 
 def preview_advice(count: int, *, at_most: bool = False, deleted_count: int = 0, is_undo: bool = False) -> str:
@@ -25,13 +25,16 @@ def preview_advice(count: int, *, at_most: bool = False, deleted_count: int = 0,
 
 def with_caveats(result: SpacesRolledBack) -> SpacesRolledBack:
     """Derives `advice` and `warnings` from the other fields of a result."""
-    advice: str | UnsetType = UNSET
+    advice = ""
+    is_undo = bool(result.overwritten) or (result.to or "").startswith("@before-rollback-")
     if result.dry_run and (result.changed or result.made or result.writes):
-        is_undo = result.overwritten is not UNSET
         advice = preview_advice(result.writes, at_most=bool(result.at_most), deleted_count=result.made, is_undo=is_undo)
     warnings = []
-    if result.overwritten is not UNSET and result.writes:
-        verb = "may overwrite" if result.at_most else "overwrites"
+    if is_undo and result.writes:
+        if result.dry_run:
+            verb = "may overwrite" if result.at_most else "would overwrite"
+        else:
+            verb = "may have overwritten" if result.at_most else "overwrote"
         names = _list_names([*result.overwritten], has_more=sum(result.overwritten.values()) < result.writes)
         warnings.append(f"This undo {verb} later changes in {names}.")
     if result.unexamined:
@@ -39,12 +42,17 @@ def with_caveats(result: SpacesRolledBack) -> SpacesRolledBack:
             f"The search did not examine {_count(result.unexamined, 'version')} after the period. A value may have "
             "recovered since, and become bad again legitimately."
         )
+    if any(REASON_OUTSIDE_PERIOD in entry for entry in result.without or ()):
+        warnings.append(
+            "A value that was already bad at the start of the period is not rolled back, but the incident may have "
+            "made it worse. To correct such values, use `lastgood repair`."
+        )
     if result.approximate:
         warnings.append(
             f"The result is approximate for {_list_names(result.approximate)}. The history has been thinned, so the "
             "search may have missed the last good value."
         )
-    return replace(result, advice=advice, warnings=warnings or UNSET)
+    return replace(result, advice=advice, warnings=warnings)
 
 
 def _count(count: int, noun: str) -> str:

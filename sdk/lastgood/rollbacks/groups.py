@@ -257,7 +257,7 @@ class GroupedRollback:
             seen=counts.get("seen", 0),
             earlier=counts.get("earlier", UNSET),
             incomplete=counts.get("incomplete", UNSET),
-            unexamined=counts.get("unexamined", UNSET),
+            unexamined=counts.get("unexamined", 0),
             at_most=True if "at_most" in counts else UNSET,
             authors_complete=False if "writes" in counts else UNSET,
             one_sided_complete=False if "one_sided" in counts else UNSET,
@@ -280,7 +280,7 @@ class GroupedRollback:
 def _counts_to_record(result: SpacesRolledBack) -> dict[str, int]:
     names = ("changed", "writes", "seen", "earlier", "incomplete", "at_most", "unexamined")
     counts = {name: getattr(result, name) for name in names}
-    counts["approximate"] = len(result.approximate or ())
+    counts["approximate"] = len(result.approximate)
     counts["skipped"] = len(result.without or ())
     counts["one_sided"] = bool(result.one_sided) or result.one_sided_complete is False
     return {name: int(count) for name, count in counts.items() if count}

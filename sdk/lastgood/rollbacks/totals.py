@@ -54,8 +54,9 @@ def sum_results(results: Sequence[SpacesRolledBack]) -> SpacesRolledBack:
     totals["missing"] = {
         cluster: reason for missing in values("missing") for cluster, reason in missing.items()
     } or UNSET
-    if values("overwritten"):
-        totals["overwritten"] = dict(sorted(chain(*(counts.items() for counts in values("overwritten")))))
+    totals["overwritten"] = dict(sorted(chain(*(counts.items() for counts in values("overwritten")))))
+    for field in ("since", "until"):
+        totals[field] = next(filter(None, values(field)), None)
     totals["notice"] = _combined_notice(values("notice")) or UNSET
     totals["paused_ms"] = max(values("paused_ms"), default=UNSET)
     return with_caveats(replace(results[0], **totals))

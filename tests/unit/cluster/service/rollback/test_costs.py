@@ -10,7 +10,7 @@ from lastgood.api.operation import Author
 from lastgood.rollbacks.totals import sum_results
 from lastgood_server.cluster.service.rollback import report
 from lastgood_server.node.log.commands import Authored, CreateSpaceOp, DeleteSpaceOp, RestoreSpaceOp, TakeSnapshotsOp
-from tests.unit.cluster.service.rollback.leader import Leader
+from tests.unit.cluster.service.rollback.leader import Leader, shown
 
 ROOMS = ("a1", "a2", "a3")
 SEARCH = {"where": "players/*/gold < 0", "only": "players/*/gold"}
@@ -47,7 +47,7 @@ async def test_preview_counts_the_later_changes_and_recommends_a_repair(leader, 
     assert "would discard 3 later changes" in preview.advice and "lastgood repair" in preview.advice
     assert "would discard 6 later changes" in sum_results([preview, preview]).advice
     result = await leader.ask(**rollback)
-    assert (result.advice, result.warnings, result.overwritten) == (UNSET, UNSET, UNSET)
+    assert (result.advice, result.warnings, result.overwritten) == ("", [], {})
 
 
 async def test_preview_of_one_space_recommends_a_repair_only_if_it_discards_changes(leader) -> None:
@@ -62,7 +62,7 @@ async def test_undo_names_the_spaces_whose_later_changes_it_overwrites(leader, m
     monkeypatch.setattr(report, "AUTHOR_LOOKUP_SPACES_MAX", 1)
     undo = (await leader.ask(**rollback)).undo
     preview = await leader.ask(to=undo, dry_run=True, **selection)
-    assert (preview.changed, preview.writes, preview.overwritten, preview.warnings) == (3, 0, {}, UNSET)
+    assert (preview.changed, preview.writes, preview.overwritten, preview.warnings) == (3, 0, {}, [])
     save(leader, "a3", 5_017, "game 1")
     save(leader, "a2", 17, "game 1", turn=1)
     expected = {"a3": 1} if "only" in rollback else {"a2": 1, "a3": 1}
@@ -70,7 +70,7 @@ async def test_undo_names_the_spaces_whose_later_changes_it_overwrites(leader, m
         result = await leader.ask(to=undo, dry_run=dry_run, **selection)
         assert result.overwritten == expected
         assert result.warnings[0].endswith(f" later changes in {', '.join(expected)}.")
-        assert "repair" not in (result.advice or "")
+        assert "repair" not in result.advice
 
 
 async def test_undo_says_if_its_list_of_spaces_is_incomplete(leader, monkeypatch) -> None:
@@ -78,7 +78,7 @@ async def test_undo_says_if_its_list_of_spaces_is_incomplete(leader, monkeypatch
     undo = (await leader.ask(to="@good")).undo
     for name in ROOMS:
         save(leader, name, 5_017, "game 1")
-    assert (await leader.ask(to=undo)).warnings == ["This undo overwrites later changes in a1 and other spaces."]
+    assert (await leader.ask(to=undo)).warnings == ["This undo overwrote later changes in a1 and other spaces."]
 
 
 @pytest.mark.parametrize("rollback", [*ROLLBACKS, {"where": "players/ann/gold < 0", "only": "players/ann/gold"}])
@@ -86,6 +86,30 @@ async def test_rollback_and_its_undo_cancel_out_when_authors_are_determined(lead
     for _ in range(3):
         result = await leader.ask(changed_by="game 2", **rollback)
         assert (result.changed, result.without, result.other_authors) == (3, [], UNSET)
+        await leader.ask(to=result.undo)
+
+
+@pytest.mark.parametrize("only", ["players/*/gold", "players/ann/gold"])
+@pytest.mark.parametrize("limit", ["none", "since", "period", "moment"])
+async def test_count_and_authors_are_the_same_after_an_undo(leader, only: str, limit: str) -> None:
+    save(leader, "a1", 17, "game 1")
+    since = shown(leader.wall_ms + 500)
+    for gold in (-1, -2):
+        save(leader, "a1", gold, "game 2")
+    until = shown(leader.wall_ms + 500)
+    save(leader, "a1", -3, "game 3")
+    limits = {
+        "none": {},
+        "since": {"since": since},
+        "period": {"since": since, "until": until},
+        "moment": {"at": since},
+    }
+    rollback = {"where": f"{only} < 0", "only": only, "names": ["a1"], "changed_by": "game 2", **limits[limit]}
+    for turn in range(3):
+        result = await leader.ask(**rollback)
+        authors = {author.program: author.count for author in result.authors}
+        assert (result.writes, authors) == (3, {"game 2": 2, "game 3": 1})
+        save(leader, "a1", 17, "game 3", turn=turn + 1)
         await leader.ask(to=result.undo)
 
 

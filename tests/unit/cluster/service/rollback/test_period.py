@@ -5,7 +5,6 @@ from __future__ import annotations
 import random
 
 import pytest
-from msgspec import UNSET
 
 from lastgood_server.cluster.answer import ProblemError
 from lastgood_server.cluster.sandbox import last_good
@@ -65,7 +64,8 @@ async def test_only_values_that_became_bad_within_the_period_are_restored(leader
     }
     for report in (preview, result):
         assert report.without == [f"a1: always, afterwards, rejoined, joined ({REASON_OUTSIDE_PERIOD})"]
-        assert (report.unexamined, report.approximate) == (2, UNSET)
+        assert (report.unexamined, report.approximate) == (2, [])
+        assert (report.since, report.until) == (since.replace("+00:00", "Z"), until.replace("+00:00", "Z"))
         assert "2 versions after the period" in report.warnings[0] and "legitimately" in report.warnings[0]
 
 
@@ -76,7 +76,9 @@ async def test_period_without_an_end_examines_the_newest_versions(leader) -> Non
     for gold in (-1, 7, -1):
         save(leader, ann=gold, bob=-2)
     result = await leader.ask(since=since, **GOLD)
-    assert (gold_of(leader), result.unexamined, result.warnings) == ({"ann": 7, "bob": -2}, UNSET, UNSET)
+    assert (gold_of(leader), result.unexamined, result.until) == ({"ann": 7, "bob": -2}, 0, None)
+    (warning,) = result.warnings
+    assert "may have made it worse" in warning
 
 
 async def test_work_does_not_depend_on_the_versions_outside_the_period(leader) -> None:
@@ -123,6 +125,30 @@ async def test_damage_that_was_already_rolled_back_is_not_rolled_back_again(lead
     save(leader, ann=-5)
     result = await leader.ask(since=since, until=until, **GOLD)
     assert (result.changed, gold_of(leader)) == (0, {"ann": -5})
+
+
+@pytest.mark.parametrize("only", ["players/ann/gold", "players/*/gold"])
+@pytest.mark.parametrize("turns", [0, 40])
+async def test_value_that_became_bad_again_after_its_rollback_is_left_alone(leader, only: str, turns: int) -> None:
+    save(leader, ann=1, bob=2)
+    since = pause(leader)
+    save(leader, "game 2", ann=-1, bob=-2)
+    period = {"since": since, "until": pause(leader), "changed_by": "game 2"}
+    await leader.ask(where="players/ann/gold < 0", only="players/ann/gold", **period)
+    for turn in range(turns + 1):
+        save(leader, "game 3", ann=-1, bob=-turn - 2)
+    await leader.ask(where=f"{only} < 0", only=only, **period)
+    assert gold_of(leader) == {"ann": -1, "bob": 2 if "*" in only else -turns - 2}
+
+
+async def test_count_does_not_end_at_a_good_value_after_the_period(leader) -> None:
+    save(leader, ann=1)
+    since = pause(leader)
+    save(leader, ann=-1)
+    until = pause(leader)
+    for gold in (1, -2):
+        save(leader, ann=gold)
+    assert (await leader.ask(since=since, until=until, **GOLD)).writes == 3
 
 
 async def test_later_rollback_of_another_field_is_kept(leader) -> None:
@@ -208,9 +234,10 @@ async def test_period_beyond_the_retained_history_is_reported(leader) -> None:
     [
         ({"since": shown(5_000), "at": shown(4_000), "where": "gold < 0"}, "either a moment .* or a period"),
         ({"since": shown(5_000), "to": "@good", "where": "gold < 0"}, r"either a moment \(@good\) or a period"),
-        ({"since": shown(5_000), "only": "gold"}, "needs since, and a condition"),
-        ({"until": shown(5_000), "where": "gold < 0"}, "needs since, and a condition"),
-        ({"since": shown(5_000), "until": shown(4_000), "where": "gold < 0"}, "is before since"),
+        ({"since": shown(5_000), "only": "gold"}, "period needs a condition"),
+        ({"until": shown(5_000), "where": "gold < 0"}, "until needs since, the start"),
+        ({"since": f"5s={shown(5_000)}", "until": shown(4_000), "where": "gold < 0"}, r"is before since \([^=]+\)"),
+        ({"since": "10:15", "where": "gold < 0"}, "'10:15' is not a valid time; use a time with its zone [^@]+$"),
         ({"since": "@good", "where": "gold < 0"}, "'@good' is not a valid time"),
         ({"since": shown(1 << 42), "where": "gold < 0"}, "is in the future"),
     ],
