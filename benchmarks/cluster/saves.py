@@ -36,7 +36,8 @@ def save(figures: Figures, name: str, cluster: LocalCluster, directory: Path, st
     command = [sys.executable, "-P", "-m", "lastgood_server.tools.cli.main", "cluster", "save", str(directory)]
     started_s = time.monotonic()
     peak_kib = 0
-    with subprocess.Popen([*command, "--config", str(config), "--json"], stdout=subprocess.PIPE) as process:
+    command += ["--config", str(config), "--json"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL) as process:
         while process.poll() is None:
             with suppress(OSError, IndexError):  # the process has just exited
                 status = Path(f"/proc/{process.pid}/status").read_text()
