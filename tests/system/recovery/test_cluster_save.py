@@ -26,7 +26,7 @@ from lastgood_server.tools.local import LocalCluster
 from lastgood_server.wal.disk import RealDisk
 from tests.system.histories import Rooms
 from tests.system.recovering import set_cluster
-from tests.system.users import PATIENCE_S, User
+from tests.system.users import PATIENCE_S, User, make_leader
 from tests.waiting import until
 
 pytestmark = pytest.mark.cluster
@@ -171,6 +171,7 @@ def test_save_of_a_busy_tls_cluster_survives_faults_and_restores_the_past(starte
             killed_save.kill()
         assert "has not completed" in user.run("verify", directory, code=1)
 
+        make_leader(store, "n1")  # so that its loss also changes the leader
         acknowledged_before_save = acknowledged_lvcs[-1]
         sent_bytes = stored_page_bytes()
         with throttled.start(*save_command(cluster, directory), "--json") as resumed_save:
@@ -319,6 +320,25 @@ def test_save_uses_no_raft_port_and_cannot_be_started_or_overwritten(started, tm
     assert user.run("verify", directory, code=1).count("DAMAGED") == 1
     (directory / "changes.sqlite").unlink()
     assert "changes.sqlite" in user.run("verify", directory, code=1)
+
+
+@pytest.mark.slow
+def test_save_gives_up_after_its_timeout_and_resumes_later(started, tmp_path):
+    cluster = started()
+    directory = tmp_path / "save"
+    with connect(cluster) as store:
+        World(store, 8 * MIB)
+    throttled = User(cluster, tmp_path, LASTGOOD_TRANSFER_BYTES_PER_S_MAX="1MiB")
+    with throttled.start(*save_command(cluster, directory), "--timeout", "3s") as interrupted_save:
+        until(lambda: any(row["done_bytes"] > 4 * MIB for row in throttled.json("transfers")))
+        cluster.kill("n1")
+        _, errors = interrupted_save.communicate(timeout=PATIENCE_S)
+    assert interrupted_save.returncode == 3
+    assert b"no progress for 3 s: n1" in errors
+    assert b"Traceback" not in errors
+    cluster.start()
+    cluster.wait_ready()
+    assert save(cluster, directory)["state_received_bytes"] < 6 * MIB
 
 
 @pytest.mark.slow
