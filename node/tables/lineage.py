@@ -25,11 +25,6 @@ def recovery_count(counter_value: int) -> int:
     return counter_value // RECOVERY_COUNTER_JUMP
 
 
-def count_changes(after_lvc: int, last_lvc: int) -> int:
-    """Returns the number of changes between two versions of a space, without the numbers that recoveries skipped."""
-    return (last_lvc - after_lvc) % RECOVERY_COUNTER_JUMP
-
-
 class Ancestor(NamedTuple):
     """A cluster that a recovery has replaced. `incarnations` has the random IDs of its members' data directories."""
 
