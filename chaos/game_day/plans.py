@@ -15,7 +15,8 @@ class Plan(NamedTuple):
     has_deploys: bool
     repeats_backups: bool  # until the last round has ended
     backups_min: int
-    slowdown: int  # multiplies the pauses of the clients, and divides the number of samples that a check requires
+    slowdown: int  # multiplies the pauses of the clients
+    sample_divisor: int  # divides the number of samples that a check requires
 
 
 COMPLETE_PLAN: Final = Plan(
@@ -24,7 +25,8 @@ COMPLETE_PLAN: Final = Plan(
     has_deploys=True,
     repeats_backups=True,
     backups_min=RUNS_KEPT + 1,
-    slowdown=1,
+    slowdown=3,  # more traffic saturates two cores, and the maintenance then falls further and further behind
+    sample_divisor=1,
 )
 HISTORY_PLAN: Final = Plan(
     faults=("kill of all", "repeated kills", "full disk"),
@@ -33,4 +35,5 @@ HISTORY_PLAN: Final = Plan(
     repeats_backups=False,
     backups_min=1,
     slowdown=5,
+    sample_divisor=5,
 )
