@@ -31,7 +31,7 @@ class QueryLink:
         self._context = context
         self._connection: TransferSocket | None = None
 
-    def request(self, query: bytes) -> bytes:
+    def request(self, query: bytes) -> bytearray:
         """Returns the member's response. Raises Refused, InvalidTransferData or OSError."""
         if self._connection is not None:
             try:
@@ -50,7 +50,7 @@ class QueryLink:
                 connection.send(frames.encode_frame(FrameKind.BYE, 0))
             connection.release()
 
-    def _exchange(self, query: bytes) -> bytes:
+    def _exchange(self, query: bytes) -> bytearray:
         try:
             connection = self._connection or self._connect()
             connection.send(frames.encode_frame(FrameKind.QUERY, 0, query))
@@ -61,7 +61,7 @@ class QueryLink:
                     raise InvalidTransferData(f"a response continues at {offset} instead of {len(response)}")
                 response += part
                 if len(response) == total_bytes:
-                    return bytes(response)
+                    return response
         except (Refused, InvalidTransferData, OSError):
             self.close()
             raise

@@ -169,7 +169,7 @@ class SourceMembers:
             for peer in sorted([resolver.own_addresses, *resolver.other_members], key=lambda peer: peer.id)
         }
 
-    async def _request(self, member: str, query: SaveQuery) -> bytes:
+    async def _request(self, member: str, query: SaveQuery) -> bytearray:
         """Raises Refused, InvalidTransferData or OSError."""
         if (address := self._addresses.get(member)) is None:
             raise ConnectionAbortedError("it has been removed from the cluster")

@@ -13,6 +13,7 @@ from functools import partial
 from typing import Final
 
 from lastgood_server.node.archive.database import Database
+from lastgood_server.node.archive.delta_rows import ID_AND_BODY_SQL
 from lastgood_server.node.archive.file import ArchiveFile, D
 from lastgood_server.node.archive.gaps import Gap, GapKind
 from lastgood_server.node.archive.run import unpack_run_numbers
@@ -114,5 +115,5 @@ def _discard_corrupt_runs(archive: Archive, uid: int, runs: ChangesDatabase) -> 
 
 
 def _check_deltas(table: str, row_id: int, samples: SamplesDatabase) -> None:
-    for row in samples.execute(f"SELECT CAST(body AS BLOB) FROM {table} WHERE rowid = ?", (row_id,)).fetchall():
-        samples.decode_row(*row)
+    for row in samples.execute(f"SELECT {ID_AND_BODY_SQL} FROM {table} WHERE rowid = ?", (row_id,)).fetchall():
+        samples.codec.read(*row, table=table)

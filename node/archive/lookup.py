@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from itertools import chain
 from typing import Final, NamedTuple
 
+from lastgood_server.node.archive.delta_rows import ROW_SQL
 from lastgood_server.node.archive.deltas import Delta
 from lastgood_server.node.archive.retention_tiers import DAY_TIER, SECOND_TIER, TIERS
 from lastgood_server.node.archive.store import (
@@ -37,10 +38,10 @@ class RebuildPlan(NamedTuple):
 
 
 def _deltas_in_row(store: SampleStore, uid: int, condition: str, *values: int) -> list[Delta]:
-    """Returns the deltas of the first row that matches an SQL condition, or an empty list."""
-    query = f"SELECT body, checksums FROM step WHERE id = (SELECT id FROM step WHERE uid = ? AND {condition} LIMIT 1)"
+    """Returns the deltas of the first row that matches an SQL condition, without any large differences."""
+    query = f"SELECT {ROW_SQL} FROM step WHERE id = (SELECT id FROM step WHERE uid = ? AND {condition} LIMIT 1)"
     row = store.execute(query, (uid, *values)).fetchone()
-    return [] if row is None else store.decode_row(*row)
+    return [] if row is None else store.codec.read(*row)
 
 
 def _first(deltas: list[Delta]) -> Delta | None:
@@ -277,11 +278,11 @@ def legacy_authors(store: SampleStore, uid: int, after_lvc: int, upto_lvc: int) 
         return []
     times_ms: dict[int, int] = {}  # by version
     for tier in DELTA_TIERS:  # a coarser tier supplies only the versions that the finer ones no longer have
-        query = "SELECT body FROM step WHERE uid = ? AND level = ? AND newer_lvc > ? AND lvc < ?"
-        for (body,) in store.execute(query, (uid, tier, after_lvc, min(times_ms, default=upto_lvc + 1) - 1)):
+        query = f"SELECT {ROW_SQL} FROM step WHERE uid = ? AND level = ? AND newer_lvc > ? AND lvc < ?"
+        for row in store.execute(query, (uid, tier, after_lvc, min(times_ms, default=upto_lvc + 1) - 1)):
             times_ms |= {
                 delta.newer_lvc: delta.newer_ms
-                for delta in store.decode_row(body)
+                for delta in store.codec.read(*row)
                 if after_lvc < delta.newer_lvc <= upto_lvc
             }
     return [

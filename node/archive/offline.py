@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import sqlite3
-from array import array
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from itertools import islice
@@ -14,7 +13,8 @@ import zstandard
 
 from lastgood_server.node.archive import runs, store
 from lastgood_server.node.archive.blocks import Block, DamagedBlock, EncodedBlock
-from lastgood_server.node.archive.deltas import CorruptDelta, decode
+from lastgood_server.node.archive.delta_rows import ID_AND_BODY_SQL, RowCodec
+from lastgood_server.node.archive.deltas import CorruptDelta
 from lastgood_server.node.archive.file import CORRUPT_CODES, DECODING_ERRORS, PRIMARY_CODE_MASK
 from lastgood_server.node.archive.run import unpack_run_numbers
 from lastgood_server.node.archive.worker import CHANGES_FILE, SAMPLES_FILE
@@ -90,11 +90,11 @@ def _check_changes(connection: sqlite3.Connection) -> Iterator[str]:
 
 
 def _check_samples(connection: sqlite3.Connection) -> Iterator[str]:
-    decompressor = zstandard.ZstdDecompressor()
+    codec = RowCodec(connection)
     # Files from older releases may not have both tables.
     for (table,) in connection.execute("SELECT name FROM sqlite_master WHERE name IN ('step', 'piece')").fetchall():
-        for uid, body in connection.execute(f"SELECT uid, CAST(body AS BLOB) FROM {table}"):
+        for uid, row_id, body in connection.execute(f"SELECT uid, {ID_AND_BODY_SQL} FROM {table}"):
             try:
-                decode(decompressor.decompress(body), array("Q"))
+                codec.read(row_id, body, table=table)
             except (CorruptDelta, TypeError, MemoryError, *DECODING_ERRORS) as error:
                 yield f"a corrupt sample of the space with uid {uid}: {error}"

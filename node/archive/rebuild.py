@@ -5,15 +5,26 @@ store.py explains samples, deltas, and the head and anchor of a chain.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from itertools import islice
+from typing import Final
 
 import numpy as np
 
-from lastgood_server.node.archive.deltas import CorruptDelta, Delta, DeltaMerger, StateRef, pages_max, remapped_pages
+from lastgood_server.node.archive.deltas import (
+    CorruptDelta,
+    Delta,
+    DeltaMerger,
+    StateRef,
+    pages_max,
+    pages_per_piece,
+    remapped_pages,
+)
 from lastgood_server.node.archive.lookup import plan_rebuild
 from lastgood_server.node.archive.step import OlderState
 from lastgood_server.node.archive.store import ChainHead, SampleStore
+
+PIECES_PER_STEP: Final = 2
 
 
 class Rebuild:
@@ -55,12 +66,13 @@ class Rebuild:
         merger = DeltaMerger(page_size)
         last_delta = complete_state
         for last_delta in deltas:
-            for piece in store.pieces(uid, last_delta):
+            for piece in store.pieces(uid, last_delta, page_size):
                 if merger.is_full:
-                    yield self._base_with(merger.pages(self.base.page, verify=chain_head is None))
+                    last_step = yield from self._apply(merger, verify=chain_head is None)
+                    yield last_step
                     merger = DeltaMerger(page_size)
                 merger.add(piece)
-        state = self._base_with(merger.pages(self.base.page, verify=chain_head is None))
+        state = yield from self._apply(merger, verify=chain_head is None)
         metadata: Delta | ChainHead | None = (
             chain_head if chain_head is not None and chain_head.lvc == self._lvc else last_delta
         )
@@ -69,16 +81,24 @@ class Rebuild:
             raise CorruptDelta(f"the state of LVC {self._lvc} has no checksum and cannot be verified")
         yield state if metadata is None else state._replace(epoch=metadata.epoch, size=metadata.size)
 
+    def _apply(self, merger: DeltaMerger, *, verify: bool) -> Generator[OlderState, None, OlderState]:
+        """Yields the steps that apply merged deltas to `base`, except for the last step, which it returns."""
+        step_pages = PIECES_PER_STEP * pages_per_piece(self.base.heap.page_size)
+        pages = merger.pages(self.base.page, verify=verify)
+        while len(batch := dict(islice(pages, step_pages))) == step_pages:
+            yield self._base_with(batch)
+        return self._base_with(batch)
+
     def _replace_base(self, store: SampleStore, complete_state: Delta) -> Iterator[OlderState]:
         """Yields the steps that turn `base` into a completely stored state, and zero all other pages."""
         heap = self.base.heap
         stored_pages = []
-        for piece in store.pieces(self.base.uid, complete_state):
+        for piece in store.pieces(self.base.uid, complete_state, heap.page_size):
             merger = DeltaMerger(heap.page_size)
             merger.add(piece)
-            pages = merger.pages(lambda _: heap.zeros)
+            contents = merger.pages(lambda _: heap.zeros)
             stored_pages.append(piece.pages)
-            yield self._base_with({page: content for page, content in pages.items() if content != self.base.page(page)})
+            yield self._base_with({page: content for page, content in contents if content != self.base.page(page)})
         base_pages = np.fromiter((page for page, _, _ in remapped_pages(self.base.leaves, {})), np.int64)
         pages_to_zero = map(int, np.setdiff1d(base_pages, np.frombuffer(b"".join(stored_pages), np.int64)))
         while pages := dict.fromkeys(islice(pages_to_zero, pages_max(heap.page_size)), heap.zeros):

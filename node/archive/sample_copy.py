@@ -11,6 +11,7 @@ that is stored completely. The SQL column `level` holds the *tier*, which is the
 
 from __future__ import annotations
 
+import struct
 from collections.abc import Sequence
 from itertools import groupby
 from typing import Final, NamedTuple
@@ -18,15 +19,17 @@ from typing import Final, NamedTuple
 import zstandard
 
 from lastgood_server.node.archive import lookup
+from lastgood_server.node.archive.delta_rows import DeltaRow
 from lastgood_server.node.archive.deltas import Delta, StateRef
 from lastgood_server.node.archive.gaps import SAMPLE_INTERVAL_MS_MAX, Gap
 from lastgood_server.node.archive.retention_tiers import DAY_TIER, MINUTE_MS, SECOND_TIER
 from lastgood_server.node.archive.run_copy import PARCEL_BYTES, HistoryRejected
 from lastgood_server.node.archive.sampling import SamplesDatabase
-from lastgood_server.node.archive.store import LARGE_DELTA_CODE, DeltaRow, DeltaTooLarge, VersionInterval
+from lastgood_server.node.archive.store import LARGE_DELTA_CODE, DeltaTooLarge, VersionInterval
 from lastgood_server.node.pages.heap import CorruptSlot
 
 DELTAS_PER_OFFER_MAX: Final = 4_096
+NO_ROW_ID: Final = 0  # for a row that is not stored yet
 NO_OLDER_SAMPLE: Final = -1  # the `low` of an unsampled range that precedes all samples on this node
 
 
@@ -36,7 +39,8 @@ class SampleOffer(NamedTuple):
     newest_sample: VersionInterval  # its newest sample before that version
     tier: int  # the tier of the deltas
     can_supply_rows: bool  # whether it has deltas that lead back from that version, even if they were not requested
-    rows: list[tuple[bytes, bytes]]  # these deltas, newest first, as the columns `body` and `checksums`
+    # These deltas, newest first, as the columns `body` and `checksums`. A view avoids a copy of the response.
+    rows: list[tuple[memoryview, bytes]]
 
 
 def offer_for(samples: SamplesDatabase, gap: Gap, since_ms: int, *, with_rows: bool) -> SampleOffer | None:
@@ -61,17 +65,19 @@ def offer_for(samples: SamplesDatabase, gap: Gap, since_ms: int, *, with_rows: b
         if is_too_old or (deltas and needs_new_offer):
             break
         tier = delta_tier
-        nbytes += sum(map(len, delta.differences))
-        deltas.append(delta)
+        differences = samples.load(gap.uid, delta)
+        nbytes += sum(map(len, differences))
+        deltas.append(delta._replace(differences=differences))
     first_tier, first_delta = next(lookup.finest_deltas_from(samples, gap.uid, gap.high), (SECOND_TIER, None))
     has_rows = first_delta is not None and first_delta.lvc == newest_sample.lvc
     # A row of tier 0 holds the deltas of one minute. In other tiers, each delta has its own row.
     groups = groupby(deltas, lambda delta: delta.lvc if tier else delta.until_ms // MINUTE_MS)
+    rows = (samples.codec.encode(*group) for _, group in groups)
     return SampleOffer(
         newest_sample,
         first_tier if has_rows else tier,
         has_rows,
-        [samples.encode_row(DeltaRow.of(*group)) for _, group in groups],
+        [(memoryview(row.body), row.checksums) for row in rows],
     )
 
 
@@ -143,11 +149,12 @@ def add_bridge(samples: SamplesDatabase, newer: StateRef, older: StateRef, offer
     This fails if the delta exceeds the disk budget or a page is corrupt.
     """
     samples.delete_deltas_between(newer.uid, older.lvc, newer.lvc)
+    older_sample = VersionInterval(older.lvc, older.at_ms, offer.newest_sample.until_ms)
     try:
-        delta, is_large = samples.compute_delta(newer, older, offer.newest_sample.until_ms)
+        row, is_large = samples.compute_row(newer, older, older_sample.until_ms)
     except (CorruptSlot, DeltaTooLarge):
         return False
-    _insert_rows(samples, newer.uid, LARGE_DELTA_CODE if is_large else offer.tier, [[delta]])
+    _insert_rows(samples, newer.uid, LARGE_DELTA_CODE if is_large else offer.tier, [row], older_sample, newer.at_ms)
     return True
 
 
@@ -163,8 +170,9 @@ def join_chains(samples: SamplesDatabase, newer: StateRef, older: StateRef, unti
     if oldest_sample is None or newer_head is None:
         return
     newer = newer._replace(at_ms=oldest_sample.created_ms)
+    older_sample = VersionInterval(older.lvc, older.at_ms, max(until_ms, older.at_ms))
     try:
-        delta, is_large = samples.compute_delta(newer, older, max(until_ms, older.at_ms))
+        row, is_large = samples.compute_row(newer, older, older_sample.until_ms)
     except (CorruptSlot, DeltaTooLarge):
         return
     if older_head is not None:
@@ -174,34 +182,45 @@ def join_chains(samples: SamplesDatabase, newer: StateRef, older: StateRef, unti
             "UPDATE head SET anchor = ? WHERE uid = ? AND lvc = ?", (older_head.anchor, uid, newer_head.lvc)
         )
         samples.execute("DELETE FROM head WHERE uid = ? AND lvc = ?", (uid, older.lvc))
-    _insert_rows(samples, uid, LARGE_DELTA_CODE if is_large else SECOND_TIER, [[delta]])
+    _insert_rows(samples, uid, LARGE_DELTA_CODE if is_large else SECOND_TIER, [row], older_sample, newer.at_ms)
     samples.merge_uncovered(uid)
 
 
 def add_rows(samples: SamplesDatabase, unsampled: Gap, offer: SampleOffer) -> bool:
     """Extends the chain that begins at the end of an unsampled range by the peer's deltas. Raises HistoryRejected.
 
-    Always returns True, so that the caller can handle the result like that of `add_bridge`.
+    It empties `offer.rows`, to free them early. It always returns True, so that the caller can handle the result like
+    that of `add_bridge`.
     """
     try:
-        rows = [samples.decode_row(*row) for row in offer.rows]
-    except zstandard.ZstdError as error:
+        deltas_by_row = [samples.codec.read(NO_ROW_ID, *row) for row in offer.rows]
+    except (zstandard.ZstdError, struct.error) as error:
         raise HistoryRejected(f"a row of samples is damaged: {error}") from error
-    samples.delete_deltas_between(unsampled.uid, rows[-1][-1].lvc, unsampled.high)
-    _insert_rows(samples, unsampled.uid, offer.tier, rows)
+    rows = [
+        DeltaRow(deltas[0].newer_lvc, deltas[-1].lvc, deltas[0].until_ms, *columns)
+        for deltas, columns in zip(deltas_by_row, offer.rows, strict=True)
+    ]
+    offer.rows.clear()
+    oldest = deltas_by_row[-1][-1]
+    oldest_sample = VersionInterval(oldest.lvc, oldest.created_ms, oldest.until_ms)
+    samples.delete_deltas_between(unsampled.uid, oldest.lvc, unsampled.high)
+    _insert_rows(samples, unsampled.uid, offer.tier, rows, oldest_sample, deltas_by_row[0][0].newer_ms)
     return True
 
 
-def _insert_rows(samples: SamplesDatabase, uid: int, tier: int, rows: Sequence[Sequence[Delta]]) -> None:
-    """Inserts rows of deltas, given newest first, shortens the recorded gap that they adjoin, and commits."""
-    oldest = rows[-1][-1]
-    newest = rows[0][0]
-    for deltas in rows:
-        samples.backfill(uid, tier, DeltaRow.of(*deltas))
+def _insert_rows(
+    samples: SamplesDatabase, uid: int, tier: int, rows: Sequence[DeltaRow], oldest: VersionInterval, newest_ms: int
+) -> None:
+    """Inserts rows of deltas, given newest first, shortens the recorded gap that they adjoin, and commits.
+
+    The deltas lead from a state that was created at `newest_ms` back to the sample `oldest`.
+    """
+    for row in rows:
+        samples.backfill(uid, tier, row)
     samples.merge_uncovered(uid, skip_interval_at_ms=oldest.until_ms)
     samples.execute(
         "UPDATE gap SET end_ms = ? WHERE uid = ? AND level >= ? AND end_ms BETWEEN ? AND ?",
-        (oldest.created_ms, uid, min(tier, DAY_TIER), oldest.created_ms, newest.newer_ms + SAMPLE_INTERVAL_MS_MAX),
+        (oldest.created_ms, uid, min(tier, DAY_TIER), oldest.created_ms, newest_ms + SAMPLE_INTERVAL_MS_MAX),
     )
     samples.commit()
 

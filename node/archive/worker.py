@@ -586,9 +586,9 @@ def _sampled_steps(samples: SamplesDatabase, base: StateRef) -> Iterator[Reverse
 
     for _, delta in lookup.finest_deltas_from(samples, base.uid, base.lvc):
         merger = DeltaMerger(base.heap.page_size)
-        merger.add(delta.differences)
+        merger.add(samples.load(base.uid, delta))
         try:
-            pages = merger.pages(read)
+            pages = dict(merger.pages(read))
         except CorruptDelta:
             return
         rebuilt_pages |= pages

@@ -13,6 +13,7 @@ from typing import Final
 import click
 
 from lastgood_server.cluster.config import ConfigError, NodeConfig, load_config
+from lastgood_server.cluster.memory import release_large_buffers_when_freed
 from lastgood_server.cluster.saving.errors import ClusterUnavailable, SaveFailed
 from lastgood_server.cluster.saving.saver import SaveProgress, Saver, SaveResult
 from lastgood_server.cluster.security.tls import NodeTls, TlsError, TlsFiles
@@ -67,6 +68,7 @@ def save(directory: Path, config_path: str | None, timeout_s: float, as_json: bo
     with as_usage_error(ConfigError, TlsError):
         config = load_config(config_path or _local_config_path(), os.environ)
         tls = _load_tls(config)
+    release_large_buffers_when_freed()
     try:
         with open(os.devnull, "w") as discarded_log, _show_progress(out) as on_progress:
             logs.configure(stream=discarded_log)  # Every problem that matters is shown as progress or as an error.
