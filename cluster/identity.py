@@ -12,9 +12,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
-import msgspec
-from isal.isal_zlib import crc32
-
+from lastgood_server.cluster import checksummed_json
 from lastgood_server.wal.checks import Corrupt
 from lastgood_server.wal.disk import Disk, install_file
 
@@ -67,16 +65,7 @@ def load(disk: Disk, directory: str, *, cluster_id: str, node_id: str, name: str
 
 def read(disk: Disk, directory: str, *, name: str = IDENTITY_FILE) -> Identity | None:
     """Returns the directory's identity whichever node it names, or None if it has none. Raises Corrupt."""
-    path = posixpath.join(directory, name)
-    try:
-        file = disk.open(path)
-    except FileNotFoundError:
-        return None
-    try:
-        content = file.pread(file.size(), 0)
-    finally:
-        file.close()
-    return _decode(path, content)
+    return checksummed_json.read(disk, posixpath.join(directory, name), Identity, "an identity")
 
 
 def rename_cluster(disk: Disk, directory: str, identity: Identity, cluster_id: str) -> None:
@@ -86,7 +75,7 @@ def rename_cluster(disk: Disk, directory: str, identity: Identity, cluster_id: s
 
 def install(disk: Disk, directory: str, identity: Identity) -> None:
     """Writes the identity atomically and durably."""
-    install_file(disk, posixpath.join(directory, IDENTITY_FILE), _encode(identity))
+    install_file(disk, posixpath.join(directory, IDENTITY_FILE), checksummed_json.encode(identity))
 
 
 def stage(disk: Disk, directory: str, *, cluster_id: str, node_id: str) -> Identity:
@@ -105,7 +94,7 @@ def stage(disk: Disk, directory: str, *, cluster_id: str, node_id: str) -> Ident
     try:
         if staged_identity is None:
             file.truncate(0)  # A valid file is never truncated, because the power may fail before it is rewritten.
-        file.pwrite(_encode(identity), 0)
+        file.pwrite(checksummed_json.encode(identity), 0)
         file.fdatasync()
     finally:
         file.close()
@@ -117,19 +106,3 @@ def activate_staged(disk: Disk, directory: str) -> None:
     """Renames the staged identity to `identity`, which makes it valid."""
     disk.rename(posixpath.join(directory, STAGED_IDENTITY_FILE), posixpath.join(directory, IDENTITY_FILE))
     disk.fsync_dir(directory)
-
-
-def _encode(identity: Identity) -> bytes:
-    body = msgspec.json.encode(identity)
-    return body + b"\n%08x\n" % crc32(body)
-
-
-def _decode(path: str, content: bytes) -> Identity:
-    body, _, checksum_line = content.partition(b"\n")
-    expected_checksum = b"%08x" % crc32(body)
-    if checksum_line.strip() != expected_checksum:
-        raise Corrupt(path, len(body) + 1, expected_checksum.decode(), checksum_line.strip().decode(errors="replace"))
-    try:
-        return msgspec.json.decode(body, type=Identity)
-    except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-        raise Corrupt(path, 0, "an identity", str(error)) from error

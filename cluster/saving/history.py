@@ -10,13 +10,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from functools import partial
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, TypeVar
 
-from lastgood.answers import DiskStatus, HistoryStatus
-from lastgood_server.cluster.archive.archivist import Archivist
+from lastgood.answers import HistoryStatus
 from lastgood_server.cluster.archive.filling import GapFiller
 from lastgood_server.cluster.saving.errors import SaveFailed
 from lastgood_server.cluster.saving.members import SourceMembers
+from lastgood_server.cluster.saving.standalone_archivist import make_standalone_archivist
 from lastgood_server.cluster.storage.node_storage import NodeStorage
 from lastgood_server.cluster.storage.save_marker import ArchiveLimits
 from lastgood_server.cluster.system import System
@@ -27,18 +27,10 @@ from lastgood_server.node.archive.gaps import Gap, GapKind
 from lastgood_server.node.archive.runs import ChangesDatabase
 from lastgood_server.node.archive.sampling import SamplesDatabase
 from lastgood_server.node.archive.store import ChainHead
-from lastgood_server.node.archive.worker import Archive
 
 POLL_INTERVAL_S: Final = 0.05
-UNLIMITED_BYTES: Final = 1 << 60
 
 T = TypeVar("T")
-
-
-class _UnlimitedDisk(NamedTuple):
-    """Keeps the archive from thinning history to fit the disk. A full disk fails the save instead."""
-
-    local_disk: DiskStatus = DiskStatus("", UNLIMITED_BYTES, UNLIMITED_BYTES, needed_bytes=0, full=False)
 
 
 class HistoryCopy:
@@ -54,22 +46,8 @@ class HistoryCopy:
         storage: NodeStorage,
         system: System,
     ) -> None:
-        self._archive = Archive(system.disk, directory, system.open_sqlite)
-        self._archivist = Archivist(
-            member="",
-            machine=storage.machine,
-            undo=storage.stored.undo,
-            archive=self._archive,
-            bytes_max=limits.capacity_bytes,
-            disks=_UnlimitedDisk(),
-            threads=system.threads,
-            post=asyncio.get_running_loop().call_soon_threadsafe,
-            now=system.now,
-            wall_ms=system.wall_ms,
-            work_s=lambda: 0.0,  # disables throttling, because there are no requests to make way for
-            age_ms_max=limits.age_ms_max,
-            changes_ms=limits.changes_ms,
-        )
+        self._archivist = make_standalone_archivist(system, directory, storage, limits)
+        self._archive = self._archivist.archive
         self._archivist.recorder.leaves_oversized_as_gaps = True
         self._filler = GapFiller(
             archivist=self._archivist,

@@ -10,10 +10,9 @@ import posixpath
 from typing import Final, Literal
 
 import msgspec
-from isal.isal_zlib import crc32
 
+from lastgood_server.cluster import checksummed_json
 from lastgood_server.cluster.identity import WrongFolder
-from lastgood_server.wal.checks import Corrupt
 from lastgood_server.wal.disk import Disk, install_file
 
 MARKER_FILE: Final = "cluster-save"
@@ -53,25 +52,9 @@ def refuse_save(disk: Disk, directory: str) -> None:
 def read_marker(disk: Disk, directory: str) -> SaveMarker | None:
     """Returns None if the directory is not a save. Raises Corrupt."""
     path = posixpath.join(directory, MARKER_FILE)
-    try:
-        file = disk.open(path)
-    except FileNotFoundError:
-        return None
-    try:
-        content = file.pread(file.size(), 0)
-    finally:
-        file.close()
-    body, _, checksum_line = content.partition(b"\n")
-    expected_checksum = b"%08x" % crc32(body)
-    if checksum_line.strip() != expected_checksum:
-        raise Corrupt(path, len(body) + 1, expected_checksum.decode(), checksum_line.strip().decode(errors="replace"))
-    try:
-        return msgspec.json.decode(body, type=SaveMarker)
-    except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-        raise Corrupt(path, 0, "a save marker of version 1", str(error)) from error
+    return checksummed_json.read(disk, path, SaveMarker, "a save marker of version 1")
 
 
 def write_marker(disk: Disk, directory: str, marker: SaveMarker) -> None:
     """Replaces the marker atomically and durably."""
-    body = msgspec.json.encode(marker)
-    install_file(disk, posixpath.join(directory, MARKER_FILE), body + b"\n%08x\n" % crc32(body))
+    install_file(disk, posixpath.join(directory, MARKER_FILE), checksummed_json.encode(marker))

@@ -7,17 +7,19 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
-from lastgood_server.cluster.archive.archivist import Archivist
 from lastgood_server.cluster.config import NodeConfig
 from lastgood_server.cluster.consensus.core import restart_log_at
 from lastgood_server.cluster.identity import Identity
-from lastgood_server.cluster.storage.disk_space import DiskMonitor
+from lastgood_server.cluster.saving.standalone_archivist import (
+    UNLIMITED_BYTES,
+    UNLIMITED_CAPACITY,
+    make_standalone_archivist,
+)
 from lastgood_server.cluster.storage.node_storage import NodeStorage
 from lastgood_server.cluster.system import System
 from lastgood_server.node.archive.gaps import Gap, GapKind
 from lastgood_server.node.archive.runs import ChangesDatabase
 from lastgood_server.node.archive.sampling import DiskBudget
-from lastgood_server.node.archive.worker import Archive
 from lastgood_server.node.log.commands import RESUMED, LogOperation, encode_command
 from lastgood_server.node.machine import SlicedEntry
 from lastgood_server.wal.checks import FailStop
@@ -25,7 +27,6 @@ from lastgood_server.wal.checks import FailStop
 APPLY_SLICE_MS: Final = 100
 CHECKPOINT_POLL_S: Final = 0.01
 GAPS_PER_PAGE: Final = 10_000
-UNLIMITED_BYTES: Final = 1 << 60
 UNDO_LOG_START: Final = 1  # precedes every position in the undo log; 0 would mean that the position is unknown
 
 
@@ -49,29 +50,7 @@ class OfflineNode:
         self._term = self._storage.journal.term + 1
         if (base := self._storage.stored.base) is not None:
             self._term = max(self._term, base.term + 1)
-        disks = DiskMonitor(
-            node_id=identity.node_id,
-            machine=self.machine,
-            disk=system.disk,
-            folder=directory,
-            now=system.now,
-            wall_ms=system.wall_ms,
-            on_fatal=self._record_failure,
-            purge=lambda: None,
-        )
-        self.archivist = Archivist(
-            member=identity.node_id,
-            machine=self.machine,
-            undo=self._storage.stored.undo,
-            archive=Archive(system.disk, directory, system.open_sqlite),
-            bytes_max=UNLIMITED_BYTES,
-            disks=disks,
-            threads=system.threads,
-            post=post,
-            now=system.now,
-            wall_ms=system.wall_ms,
-            work_s=lambda: 0.0,  # disables throttling, because no request competes for the CPU
-        )
+        self.archivist = make_standalone_archivist(system, directory, self._storage, UNLIMITED_CAPACITY)
 
     def _record_failure(self, error: BaseException) -> None:
         self._failure = error

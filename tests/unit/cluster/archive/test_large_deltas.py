@@ -42,7 +42,9 @@ def deltas_barely_fit(monkeypatch):
 
 @pytest.fixture(scope="module")
 def rig(tmp_path_factory) -> Rig:
-    return Rig(disk=RealDisk(), folder=str(tmp_path_factory.mktemp("node")), address_bytes=1 << 30, extent_bytes=16 * MIB)
+    return Rig(
+        disk=RealDisk(), folder=str(tmp_path_factory.mktemp("node")), address_bytes=1 << 30, extent_bytes=16 * MIB
+    )
 
 
 @pytest.fixture(scope="module")
@@ -65,7 +67,9 @@ def samples_in(directory: Path, states: list[StateRef]) -> Iterator[SamplesDatab
     with closing(SamplesDatabase(sqlite3.connect(directory / SAMPLES_FILE))) as samples:
         samples.budget = DiskBudget(1 << 40, 1 << 40)
         samples.uids_awaiting_anchor.add(states[0].uid)
-        samples.record([SamplePair(newer, older, newer.at_ms) for older, newer in zip([None, *states], states, strict=False)])
+        samples.record(
+            [SamplePair(newer, older, newer.at_ms) for older, newer in zip([None, *states], states, strict=False)]
+        )
         yield samples
 
 
@@ -138,7 +142,9 @@ def test_merging_and_rebuilding_hold_one_delta_at_a_time(tmp_path, rig, states):
             assert rebuild(rig, samples, newest, oldest.lvc).checksum() == oldest.checksum()
         with allocating_at_most(TWICE):
             samples.roll_up_and_expire(newest.uid, START_MS + MINUTE_MS)
-        assert samples.execute("SELECT newer_lvc, lvc FROM step WHERE level = 1").fetchall() == [(newest.lvc, oldest.lvc)]
+        assert samples.execute("SELECT newer_lvc, lvc FROM step WHERE level = 1").fetchall() == [
+            (newest.lvc, oldest.lvc)
+        ]
         assert rebuild(rig, samples, newest, oldest.lvc).checksum() == oldest.checksum()
 
 
