@@ -8,6 +8,7 @@ import tracemalloc
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
+from unittest.mock import AsyncMock, call
 
 import pytest
 
@@ -189,3 +190,31 @@ def test_corruption_of_a_large_row_is_detected(tmp_path, states, damage):
         connection.execute("UPDATE step SET body = ?", (body,))
     (corruption,) = verify_archive(tmp_path)[1]
     assert "a corrupt sample" in str(corruption)
+
+
+def test_copied_delta_is_stored_only_once_until_its_minute_has_ended(tmp_path, states):
+    older, newer = states[:2]
+    offer = SampleOffer(VersionInterval(older.lvc, older.at_ms, newer.at_ms), 0, False, [])
+    with samples_in(tmp_path, [newer]) as samples:
+        sample_copy.add_bridge(samples, newer, older, offer)
+        sample_copy.finish_unsampled_range(samples, gap_before(older), is_filled=True)
+        assert samples.execute("SELECT level FROM step").fetchall() == [(0,)]
+        samples.roll_up_and_expire(newer.uid, START_MS + MINUTE_MS)
+        assert samples.execute("SELECT level FROM step ORDER BY level").fetchall() == [(0,), (1,)]
+
+
+async def test_sample_that_was_just_downloaded_is_not_rebuilt(cluster_of, small_samples, monkeypatch):
+    monkeypatch.setattr(deltas, "PAGES_MAX", 2)  # The deltas are stored in pieces, so each sample must be downloaded.
+    members = cluster_of({"world": 40_000}, count=2)
+    for _ in range(5):
+        await members.wait(2)
+        members.change(Tx("world", [(0, members.rng.randbytes(40_000))]))
+    await members.wait(2)
+    replaced = members.all[1]
+    await replaced.replace()
+    rebuild_sample = AsyncMock(wraps=replaced.archivist.rebuild_sample)
+    monkeypatch.setattr(replaced.archivist, "rebuild_sample", rebuild_sample)
+    assert await members.fill() == ["complete"] * 2
+    uid = replaced.rig.machine.space("world").uid
+    assert next(lookup.reachable_chains(replaced.archive.samples.opened, uid)).start <= 1
+    assert rebuild_sample.await_args_list == [call(uid, 6)]
