@@ -29,6 +29,7 @@ from lastgood_server.node.archive.sampling import SamplesDatabase
 from lastgood_server.node.archive.store import ChainHead
 
 POLL_INTERVAL_S: Final = 0.05
+COLLECTED_BYTES_MAX: Final = 96 << 20  # of undo records at a time; enough for the default undo window of one space
 
 T = TypeVar("T")
 
@@ -49,6 +50,9 @@ class HistoryCopy:
         self._archivist = make_standalone_archivist(system, directory, storage, limits)
         self._archive = self._archivist.archive
         self._archivist.recorder.leaves_oversized_as_gaps = True
+        self._archivist.recorder.collected_bytes_max = COLLECTED_BYTES_MAX
+        self._capacity_bytes = limits.capacity_bytes
+        self._machine = storage.machine
         self._filler = GapFiller(
             archivist=self._archivist,
             bucket=rate_limiter,
@@ -71,6 +75,10 @@ class HistoryCopy:
     async def run(self) -> None:
         """Returns once the archive has all the history that the members have. Raises SaveFailed."""
         archivist = self._archivist
+        # The members hold their newest changes in the undo log, in addition to a full archive. A restore drops the undo
+        # log, so this archive needs room for both. Only half of its capacity is available for individual changes.
+        archivist.set_capacity(self._capacity_bytes + 2 * self._machine.registry.undo_index.bytes)
+        archivist.recorder.include_earlier_records()
         await archivist.maintain()
         states = await archivist.sampler.large_states()
         await self._register_gaps([await self._on_samples(partial(self._begin_chain, state)) for state in states])
@@ -104,9 +112,12 @@ class HistoryCopy:
             await asyncio.sleep(POLL_INTERVAL_S)
 
     def _raise_if_failed(self) -> None:
-        """A node would retry, and lose history if the error persisted. A save must not."""
+        """A node would retry, and lose history if the error persisted. A save must not.
+
+        A long time without progress is not an error, because the process may have been suspended.
+        """
         errors = [file.error for file in self._archive.files if file.failures]
-        if error := next(iter(errors), self._archivist.stall_reason):
+        if error := next(iter(errors), self._archivist.work_error):
             raise SaveFailed(f"the history cannot be stored: {error}")
 
     async def _on_samples(self, work: Callable[[SamplesDatabase], T]) -> T:

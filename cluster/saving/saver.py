@@ -41,6 +41,7 @@ from lastgood_server.node.log.levels import CLUSTER_RESTORE
 HASH_THREADS: Final = 2
 FIRST_CONTACT_TIMEOUT_S: Final = 10.0  # short, because a failure is probably a mistake in the configuration
 PROGRESS_INTERVAL_S: Final = 0.2
+SUSPENSION_S: Final = 1.0  # a longer interval means that the process was suspended, which is not the members' fault
 
 
 class SaveProgress(NamedTuple):
@@ -232,17 +233,19 @@ class Saver:
     async def _supervise(self, step: Coroutine[Any, Any, object], read_progress: Callable[[], SaveProgress]) -> None:
         """Runs a step, which retries indefinitely, and reports its progress. Ends it if it stays blocked."""
         now = self._system.now
-        unblocked_s = now()
+        blocked_s = 0.0
         task = asyncio.create_task(step)
         try:
             while not task.done():
                 progress = read_progress()
                 self._on_progress(progress)
                 if not progress.obstacle:
-                    unblocked_s = now()
-                elif now() - unblocked_s >= self._timeout_s:
+                    blocked_s = 0.0
+                elif blocked_s >= self._timeout_s:
                     raise ClusterUnavailable(f"no progress for {self._timeout_s:g} s: {progress.obstacle}")
+                started_s = now()
                 await asyncio.wait([task], timeout=PROGRESS_INTERVAL_S)
+                blocked_s += min(now() - started_s, SUSPENSION_S)
             task.result()
         finally:
             task.cancel()

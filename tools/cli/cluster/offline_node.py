@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
+from lastgood_server.cluster.archive.recorder import UNDO_LOG_START
 from lastgood_server.cluster.config import NodeConfig
 from lastgood_server.cluster.consensus.core import restart_log_at
 from lastgood_server.cluster.identity import Identity
@@ -27,7 +28,6 @@ from lastgood_server.wal.checks import FailStop
 APPLY_SLICE_MS: Final = 100
 CHECKPOINT_POLL_S: Final = 0.01
 GAPS_PER_PAGE: Final = 10_000
-UNDO_LOG_START: Final = 1  # precedes every position in the undo log; 0 would mean that the position is unknown
 
 
 class OfflineNode:

@@ -85,16 +85,23 @@ class RestoreReport:
 
     def _history_warnings(self) -> list[str]:
         warnings = []
+        limits = self.save.marker.archive
         if missing_history := self.state.missing_history:
             spaces = format_count(len(missing_history), "space")
             warnings.append(f"the save lacks history of {spaces}: {_enumerate([*map(_gap_text, missing_history)])}")
         if self._has_smaller_archive:
             warnings.append(
                 f"on this disk, the archive is limited to {size_text(self.default_archive_bytes)} by default, but the "
-                f"saved cluster allowed {size_text(self._needed_archive_bytes)} and its history occupies "
+                f"saved cluster allowed {size_text(limits.capacity_bytes)} and its history occupies "
                 f"{size_text(self.state.archive_bytes)}. Set archive_bytes on every node, or history is thinned to fit"
             )
-        limits = self.save.marker.archive
+        elif 0 < limits.capacity_bytes < self.state.archive_bytes:
+            warnings.append(
+                f"the history occupies {size_text(self.state.archive_bytes)}, because it includes the changes from the "
+                f"undo log, but the saved cluster allowed its archive only {size_text(limits.capacity_bytes)}. Omit "
+                f'archive_bytes or set it to at least "{ceil(self.state.archive_bytes / MIB)}MiB", or history is '
+                "thinned to fit"
+            )
         age_ms = self.now_ms - self.save.marker.completed_ms
         if age_ms >= min(DAY_MS, limits.age_ms_max or DAY_MS):
             retention_days = min(ceil((age_ms + limits.changes_ms) / DAY_MS), TIER_RETENTION_MS[-1] // DAY_MS)

@@ -221,6 +221,14 @@ def test_recent_save_needs_no_warning(save, target):
     assert 'cluster_id = "games-2"' in result.stdout and "lastgood members add" in result.stdout
 
 
+def test_history_that_exceeds_the_limit_of_the_saved_cluster_is_reported(tmp_path, target):
+    writes = [ops.Tx("small", [(0, random.Random(seed).randbytes(200_000))]) for seed in range(30)]
+    make_save(tmp_path / "save", *writes, archive=msgspec.structs.replace(ARCHIVE, capacity_bytes=4 << 20))
+    (warning,) = json.loads(restore(tmp_path / "save", target, "--json").stdout)["warnings"]
+    needed_mib = (sum(path.stat().st_size for path in target.glob("*.sqlite")) >> 20) + 1
+    assert "only 4.0 MiB" in warning and f'at least "{needed_mib}MiB"' in warning
+
+
 def test_old_save_and_smaller_archive_are_reported_with_the_settings_that_keep_the_history(tmp_path, target):
     archive = ArchiveLimits(capacity_bytes=100 << 30, changes_ms=3 * DAY_MS, age_ms_max=30 * DAY_MS)
     make_save(tmp_path / "save", age_ms=20 * DAY_MS, archive=archive)
