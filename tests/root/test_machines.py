@@ -76,3 +76,8 @@ def test_nemesis_run_passes_on_five_nodes(run):
 @pytest.mark.promise(of="history")
 def test_archive_has_every_change_after_a_power_cut_of_all_nodes(inside):
     inside("tests.root.archive_power", "every_change_survives", "disks")
+
+
+@pytest.mark.slow
+def test_cluster_save_and_restore_survive_power_cuts(inside):
+    inside("tests.root.save_power", "saves_and_restores_survive", "disks")

@@ -5,8 +5,8 @@ from __future__ import annotations
 import dataclasses
 import json
 import os
-import random
 import shutil
+import signal
 import socket
 import sqlite3
 import subprocess
@@ -18,27 +18,18 @@ from pathlib import Path
 
 import pytest
 
-import lastgood.sync
 from lastgood_server.cluster.config import config_to_toml, load_config
 from lastgood_server.cluster.storage.save_marker import read_marker
+from lastgood_server.cluster.transfer.server import IDLE_TIMEOUT_MS
 from lastgood_server.node.archive.sampling import DiskBudget
-from lastgood_server.tools.local import LocalCluster
 from lastgood_server.wal.disk import RealDisk
 from tests.system.histories import Rooms
 from tests.system.recovering import set_cluster
+from tests.system.saves import KILLED_AT, MIB, World, config_of, connect, restore, save, save_command
 from tests.system.users import PATIENCE_S, User, make_leader
 from tests.waiting import until
 
 pytestmark = pytest.mark.cluster
-MIB = 1 << 20
-PAGE_BYTES = 4096
-KILLED_AT = """
-import os, pkgutil, signal, sys
-from lastgood_server.tools.cli.main import main
-owner, _, name = sys.argv.pop(1).rpartition(".")
-setattr(pkgutil.resolve_name(f"lastgood_server.{owner}"), name, lambda *_, **__: os.kill(os.getpid(), signal.SIGKILL))
-main()
-"""
 REPAIR = """
 import json, sys
 for case in map(json.loads, sys.stdin):
@@ -46,37 +37,8 @@ for case in map(json.loads, sys.stdin):
 """
 
 
-def connect(cluster: LocalCluster, *node_ids: str, **options) -> lastgood.sync.Store:
-    secrets = cluster.trust()
-    endpoints = [cluster.node(node_id).http for node_id in node_ids or cluster.ids]
-    patience = {"timeout_s": PATIENCE_S, "unreachable_s": PATIENCE_S}
-    return lastgood.sync.connect(endpoints, token=secrets.token, cafile=secrets.cafile, **patience, **options)
-
-
-def config_of(cluster: LocalCluster, node_id: str = "n1") -> Path:
-    return cluster.folder / node_id / "node.toml"
-
-
-def save_command(cluster: LocalCluster, directory: Path, node_id: str = "n1") -> tuple[str, ...]:
-    return "cluster", "save", str(directory), "--config", str(config_of(cluster, node_id))
-
-
-def save(cluster: LocalCluster, directory: Path, node_id: str = "n1") -> dict:
-    return User(cluster, cluster.folder).json(*save_command(cluster, directory, node_id))
-
-
 def received_bytes(result: dict) -> int:
     return result["state_received_bytes"] + result["history_received_bytes"]
-
-
-def restore(directory: Path, cluster: LocalCluster) -> None:
-    """Restores the save as the node n1 of a stopped cluster, whose data is destroyed."""
-    for node in cluster.nodes:
-        shutil.rmtree(node.data)
-    User(cluster, cluster.folder).run("cluster", "restore", directory, "--data", cluster.node("n1").data, "--as", "new")
-    set_cluster(cluster, "n1", "new")
-    cluster.start(["n1"])
-    cluster.wait_ready(node_ids=["n1"], timeout_s=PATIENCE_S)
 
 
 def now() -> str:
@@ -84,39 +46,6 @@ def now() -> str:
     moment = datetime.now(UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
     time.sleep(0.05)
     return moment
-
-
-class World:
-    """A large state whose undo log is too short for any history, and the versions that the archive has sampled."""
-
-    def __init__(self, store: lastgood.sync.Store, size_bytes: int) -> None:
-        self._space = store.space("world", create=True, policy={"undo_bytes": 1})
-        self._rng = random.Random(1)
-        self._content = bytearray(self._rng.randbytes(size_bytes))
-        self.versions: dict[int, bytes] = {}
-        self._record(self._space.write(0, bytes(self._content)).lvc)
-
-    def change(self, page_count: int) -> None:
-        """Rewrites that many consecutive pages."""
-        nbytes = page_count * PAGE_BYTES
-        offset = self._rng.randrange((len(self._content) - nbytes) // PAGE_BYTES) * PAGE_BYTES
-        self._content[offset : offset + nbytes] = self._rng.randbytes(nbytes)
-        self._record(self._space.write(offset, bytes(self._content[offset : offset + nbytes])).lvc)
-
-    def _record(self, lvc: int) -> None:
-        self.versions[lvc] = bytes(self._content)
-        time.sleep(1.2)  # large states are sampled once per second
-
-    def readable_versions(self, store: lastgood.sync.Store) -> set[int]:
-        space = store.space("world")
-        readable_lvcs = set()
-        for lvc, content in self.versions.items():
-            try:
-                assert space.read(at=f"lvc:{lvc}") == content
-            except lastgood.OutsideWindow:
-                continue
-            readable_lvcs.add(lvc)
-        return readable_lvcs
 
 
 def anchor_count(directory: Path) -> int:
@@ -339,6 +268,37 @@ def test_save_gives_up_after_its_timeout_and_resumes_later(started, tmp_path):
     cluster.start()
     cluster.wait_ready()
     assert save(cluster, directory)["state_received_bytes"] < 6 * MIB
+
+
+@pytest.mark.slow
+def test_save_follows_the_replacement_of_members_while_it_is_suspended(started, tmp_path):
+    cluster = started(nodes=2)
+    directory = tmp_path / "save"
+    user = User(cluster, tmp_path, LASTGOOD_TRANSFER_BYTES_PER_S_MAX="1MiB")
+    with connect(cluster) as store:
+        world = World(store, 6 * MIB)
+        world.change(3)
+    with user.start(*save_command(cluster, directory), "--timeout", "30s", start_new_session=True) as running_save:
+        until(lambda: any(row["done_bytes"] > MIB for row in user.json("transfers") if row["purpose"] == "save"))
+        running_save.send_signal(signal.SIGSTOP)
+        try:
+            new_node = cluster.node(cluster.add_node())
+            cluster.start([new_node.id])
+            addresses = "--raft", new_node.raft, "--bulk", new_node.bulk, "--http", new_node.http
+            user.run("members", "add", new_node.id, *addresses, "--wait", 120)
+            with connect(cluster, "n1") as store:
+                make_leader(store, "n1")
+                store.remove_member("n2")
+            cluster.stop(["n2"])
+            time.sleep(IDLE_TIMEOUT_MS / 1000 + 2)  # The members close its connections.
+        finally:
+            running_save.send_signal(signal.SIGCONT)
+        _, errors = running_save.communicate(timeout=3 * PATIENCE_S)
+    assert running_save.returncode == 0, errors
+    cluster.stop()
+    restore(directory, cluster)
+    with connect(cluster, "n1") as store:
+        assert world.readable_versions(store) == world.versions.keys()
 
 
 @pytest.mark.slow
