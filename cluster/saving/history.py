@@ -49,7 +49,7 @@ class HistoryCopy:
     ) -> None:
         self._archivist = make_standalone_archivist(system, directory, storage, limits)
         self._archive = self._archivist.archive
-        self._archivist.recorder.leaves_oversized_as_gaps = True
+        self._archivist.recorder.leaves_incomplete_as_gaps = True
         self._archivist.recorder.collected_bytes_max = COLLECTED_BYTES_MAX
         self._capacity_bytes = limits.capacity_bytes
         self._machine = storage.machine

@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import json
 import os
+import random
 import shutil
 import signal
 import socket
@@ -24,7 +25,7 @@ from lastgood_server.cluster.transfer.server import IDLE_TIMEOUT_MS
 from lastgood_server.node.archive.sampling import DiskBudget
 from lastgood_server.wal.disk import RealDisk
 from tests.system.histories import Rooms
-from tests.system.recovering import set_cluster
+from tests.system.recovering import edit, set_cluster
 from tests.system.saves import KILLED_AT, MIB, World, config_of, connect, restore, save, save_command
 from tests.system.users import PATIENCE_S, User, make_leader
 from tests.waiting import until
@@ -145,6 +146,7 @@ def test_repeated_saves_transfer_only_changes_and_keep_all_samples(started, tmp_
     directory = tmp_path / "save"
     with connect(cluster) as store:
         world = World(store, 12 * MIB)
+        world.change(1)  # Makes the first save fetch the run of the creation, which has 384 KiB of the state.
         assert received_bytes(save(cluster, directory)) > 12 * MIB
         for _ in range(3):
             for _ in range(3):
@@ -299,6 +301,53 @@ def test_save_follows_the_replacement_of_members_while_it_is_suspended(started, 
     restore(directory, cluster)
     with connect(cluster, "n1") as store:
         assert world.readable_versions(store) == world.versions.keys()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("archive_bytes", [0, 4 * MIB])
+def test_changes_that_only_the_undo_log_has_are_restored(started, tmp_path, archive_bytes):
+    cluster = started(settings={"archive_bytes": archive_bytes})
+    directory = tmp_path / "save"
+    rng = random.Random(1)
+    states = {}
+    with connect(cluster) as store:
+        for name, size in ("tiny", 100), ("room", 20_000), ("hall", 300_000):
+            space = store.space(name, create=True)
+            for _ in range(20):
+                content = rng.randbytes(size)
+                states[name, space.write(0, content).lvc] = content
+    save(cluster, directory)
+    cluster.stop()
+    edit(cluster, "n1", lambda text: text.replace(f"archive_bytes = {archive_bytes}\n", ""))
+    restore(directory, cluster)
+    with connect(cluster) as store:
+        assert all(store.space(name).read(at=f"lvc:{lvc}") == content for (name, lvc), content in states.items())
+
+
+@pytest.mark.slow
+def test_changes_before_a_rollback_or_truncation_are_restored(started, tmp_path):
+    cluster = started()
+    directory = tmp_path / "save"
+    rng = random.Random(1)
+    with connect(cluster) as store:
+        rolled_back, truncated = (store.space(name, create=True) for name in ("rolled-back", "truncated"))
+        for space in rolled_back, truncated:
+            space.write(0, rng.randbytes(60_000))
+            space.snapshot(label="good")
+            space.write(0, rng.randbytes(60_000))
+        rolled_back.rollback("@good")
+        rolled_back.write(0, b"after the rollback")
+        truncated.tx([], size=10)
+        states = {
+            (space.name, lvc): space.read(at=f"lvc:{lvc}")
+            for space in (rolled_back, truncated)
+            for lvc in range(1, space.info().lvc + 1)
+        }
+    assert save(cluster, directory)["lost_gaps"] == 0
+    cluster.stop()
+    restore(directory, cluster)
+    with connect(cluster) as store:
+        assert all(store.space(name).read(at=f"lvc:{lvc}") == content for (name, lvc), content in states.items())
 
 
 @pytest.mark.slow

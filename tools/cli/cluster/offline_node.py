@@ -95,7 +95,7 @@ class OfflineNode:
         open_and_measure = partial(archive.apply_budget, budget, self._system.wall_ms())
         is_first_pass = not archive.is_open
         await archivist.thread.do(open_and_measure)
-        recorder.leaves_oversized_as_gaps = is_first_pass  # so that they are reported as missing
+        recorder.leaves_incomplete_as_gaps = is_first_pass  # so that they are reported as missing
         if is_first_pass:
             await archivist.thread.do(partial(archive.changes.do, _rewind_to_undo_log_start, None))
         recorder.update(budget)
@@ -121,7 +121,7 @@ class OfflineNode:
 
 
 def _rewind_to_undo_log_start(runs: ChangesDatabase) -> None:
-    """Makes the recorder read the whole undo log. It would skip the records that a snapshot transfer has brought."""
+    """Makes the recorder read the whole undo log. With a new archive, it would begin at the end."""
     runs.record(runs.progress._replace(position=UNDO_LOG_START))
 
 

@@ -52,7 +52,7 @@ class Image:
             return taken
 
         self.frozen = build_frozen(
-            wire, made.__getitem__, take, lambda records: list(map(node.storage.undo.append, records))
+            wire, made.__getitem__, take, lambda pieces: [node.storage.undo.append(piece) for piece, _ in pieces]
         )
 
     @property
