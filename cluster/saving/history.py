@@ -29,7 +29,7 @@ from lastgood_server.node.archive.sampling import SamplesDatabase
 from lastgood_server.node.archive.store import ChainHead
 
 POLL_INTERVAL_S: Final = 0.05
-COLLECTED_BYTES_MAX: Final = 96 << 20  # of undo records at a time; enough for the default undo window of one space
+COLLECTED_BYTES_MAX: Final = 48 << 20  # of undo records in one pass over the undo log
 
 T = TypeVar("T")
 

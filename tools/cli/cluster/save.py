@@ -13,7 +13,7 @@ from typing import Final
 import click
 
 from lastgood_server.cluster.config import ConfigError, NodeConfig, load_config
-from lastgood_server.cluster.memory import release_large_buffers_when_freed
+from lastgood_server.cluster.memory import find_malloc_trim, release_free_memory, release_large_buffers_when_freed
 from lastgood_server.cluster.saving.errors import ClusterUnavailable, SaveFailed
 from lastgood_server.cluster.saving.saver import SaveProgress, Saver, SaveResult
 from lastgood_server.cluster.security.tls import NodeTls, TlsError, TlsFiles
@@ -36,6 +36,7 @@ from lastgood_server.tools.localfiles import BadClusterFile, clusters_in, defaul
 from lastgood_server.wal.checks import FailStop
 
 PHASE_TEXTS: Final = {"state": "copying the state", "history": "copying history", "verification": "verifying"}
+MEMORY_CHECK_INTERVAL_S: Final = 0.1
 RESUME_ADVICE: Final = "Run the command again to resume"
 
 
@@ -98,7 +99,11 @@ async def _save(
         timeout_s=timeout_s,
         on_progress=on_progress,
     )
-    return await saver.run()
+    trimming = asyncio.create_task(release_free_memory(find_malloc_trim(), interval_s=MEMORY_CHECK_INTERVAL_S))
+    try:
+        return await saver.run()
+    finally:
+        trimming.cancel()
 
 
 def _local_config_path() -> str:

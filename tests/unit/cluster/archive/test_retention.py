@@ -2,7 +2,6 @@
 
 import pytest
 
-from lastgood_server.cluster.archive import recorder
 from lastgood_server.node.archive import drafts, records
 from lastgood_server.node.archive.file import DAMAGED_DIRECTORY
 from lastgood_server.node.log.commands import RaiseLevel, RollbackOp, TakeSnapshotsOp, Tx
@@ -22,7 +21,7 @@ from tests.unit.cluster.archive.members import (
 @pytest.mark.promise(of="history")
 @pytest.mark.parametrize("seed", slow_after(2, range(8)))
 async def test_every_state_up_to_256_kib_is_kept_however_much_is_written(cluster_of, monkeypatch, seed):
-    monkeypatch.setattr(recorder, "COLLECTED_BYTES_MAX", 3 << 20)
+    monkeypatch.setattr(records, "COLLECTED_BYTES_MAX", 3 << 20)
     monkeypatch.setattr(records, "SPACE_IMAGES_BYTES_MAX", 100_000)
     monkeypatch.setattr(drafts, "RUN_BYTES", 450_000)
     members = cluster_of({f"room-{number}": 5_000 for number in range(6)}, count=1, seed=seed)

@@ -121,6 +121,16 @@ async def test_undo_log_is_archived_in_passes_of_limited_memory(members, tmp_pat
     assert missing_versions(members, tmp_path / "save") == []
 
 
+async def test_single_space_may_exceed_the_memory_of_a_pass(members, tmp_path, monkeypatch):
+    monkeypatch.setattr(history_module, "COLLECTED_BYTES_MAX", 30_000)
+    await play(members, 3)
+    source = members.all[0]
+    await source.archivist.recorder.end_period()
+    source.archive.changes.opened.execute("DELETE FROM run")  # so that nothing can be fetched
+    await save(members, tmp_path / "save")
+    assert missing_versions(members, tmp_path / "save") == []
+
+
 async def test_save_continues_after_its_process_was_stopped_for_an_hour(members, tmp_path):
     await play(members, 1)
     await save(members, tmp_path / "save", pause_s=3_600)
