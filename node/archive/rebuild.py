@@ -48,7 +48,10 @@ class Rebuild:
         original_store, steps = self._store_and_steps
         if original_store is not store:  # the file was reopened after an error
             raise LookupError("the samples file was reopened during the rebuild")
-        return next(steps)
+        older_state = next(steps)
+        if self.checksum is not None:
+            self._store_and_steps = None  # The generator refers to this object, and holds up to 64 MiB of differences.
+        return older_state
 
     def _base_with(self, pages: dict[int, bytes]) -> OlderState:
         return OlderState(self.base, self._lvc, self.base.epoch, self.base.size, pages)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import random
 import sqlite3
 import tracemalloc
@@ -76,12 +77,14 @@ def samples_in(directory: Path, states: list[StateRef]) -> Iterator[SamplesDatab
 
 @contextmanager
 def allocating_at_most(multiple: float) -> Iterator[None]:
+    gc.disable()  # memory must not wait for the collection of cycles
     tracemalloc.start()
     try:
         yield
         _, peak_bytes = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
+        gc.enable()
     assert peak_bytes / DELTA_BYTES <= multiple
 
 
@@ -141,7 +144,6 @@ def test_merging_and_rebuilding_hold_one_delta_at_a_time(tmp_path, rig, states):
     with samples_in(tmp_path, states) as samples:
         with allocating_at_most(TWICE):
             assert rebuild(rig, samples, newest, oldest.lvc).checksum() == oldest.checksum()
-        with allocating_at_most(TWICE):
             samples.roll_up_and_expire(newest.uid, START_MS + MINUTE_MS)
         assert samples.execute("SELECT newer_lvc, lvc FROM step WHERE level = 1").fetchall() == [
             (newest.lvc, oldest.lvc)
