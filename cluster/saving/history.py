@@ -16,7 +16,7 @@ from lastgood.answers import HistoryStatus
 from lastgood_server.cluster.archive.filling import GapFiller
 from lastgood_server.cluster.saving.errors import SaveFailed
 from lastgood_server.cluster.saving.members import SourceMembers
-from lastgood_server.cluster.saving.standalone_archivist import make_standalone_archivist
+from lastgood_server.cluster.saving.standalone_archivist import UNLIMITED_BYTES, make_standalone_archivist
 from lastgood_server.cluster.storage.node_storage import NodeStorage
 from lastgood_server.cluster.storage.save_marker import ArchiveLimits
 from lastgood_server.cluster.system import System
@@ -25,7 +25,7 @@ from lastgood_server.node.archive import lookup, run_lookup, sample_copy
 from lastgood_server.node.archive.deltas import SamplePair, StateRef
 from lastgood_server.node.archive.gaps import Gap, GapKind
 from lastgood_server.node.archive.runs import ChangesDatabase
-from lastgood_server.node.archive.sampling import SamplesDatabase
+from lastgood_server.node.archive.sampling import DiskBudget, SamplesDatabase
 from lastgood_server.node.archive.store import ChainHead
 
 POLL_INTERVAL_S: Final = 0.05
@@ -51,7 +51,7 @@ class HistoryCopy:
         self._archive = self._archivist.archive
         self._archivist.recorder.leaves_incomplete_as_gaps = True
         self._archivist.recorder.collected_bytes_max = COLLECTED_BYTES_MAX
-        self._capacity_bytes = limits.capacity_bytes
+        self._limits = limits
         self._machine = storage.machine
         self._filler = GapFiller(
             archivist=self._archivist,
@@ -75,9 +75,7 @@ class HistoryCopy:
     async def run(self) -> None:
         """Returns once the archive has all the history that the members have. Raises SaveFailed."""
         archivist = self._archivist
-        # The members hold their newest changes in the undo log, in addition to a full archive. A restore drops the undo
-        # log, so this archive needs room for both. Only half of its capacity is available for individual changes.
-        archivist.set_capacity(self._capacity_bytes + 2 * self._machine.registry.undo_index.bytes)
+        earlier_bytes = await self._open_without_limit()
         archivist.recorder.include_earlier_records()
         await archivist.maintain()
         states = await archivist.sampler.large_states()
@@ -91,15 +89,36 @@ class HistoryCopy:
             # An interrupted run may have left older samples unreachable. If it has not, this fetches nothing.
             await self._register_gaps([Gap(state.uid, 0, state.lvc, 0, state.at_ms) for state in states])
             await self._fill_gaps(maintenance)
-            await self._on_samples(partial(_store_anchors, states=states))
         finally:
             maintenance.cancel()
             await asyncio.gather(maintenance, return_exceptions=True)
+        await self._thin_to_limit(earlier_bytes)
+        await self._on_samples(partial(_store_anchors, states=states))
         await archivist.recorder.end_period(urgent=True)
         self._raise_if_failed()
 
     def close(self) -> None:
         self._archivist.stop()
+
+    async def _open_without_limit(self) -> int:
+        """Opens the archive, which does not thin to fit until `_thin_to_limit`. Returns the bytes in use."""
+        self._archivist.set_capacity(UNLIMITED_BYTES)
+        budget = DiskBudget(UNLIMITED_BYTES, UNLIMITED_BYTES)
+        secure_delete = self._limits.age_ms_max is not None
+        await self._archivist.thread.do(partial(self._archive.apply_budget, budget, secure_delete=secure_delete))
+        return self._archive.used_bytes
+
+    async def _thin_to_limit(self, earlier_bytes: int) -> None:
+        """Applies the members' capacity to the `earlier_bytes` of previous runs, but not to what this run has added.
+
+        The members hold their newest changes in the undo log, in addition to a full archive. A restore drops the undo
+        log, so this archive needs room for both. Only half of its capacity is available for individual changes.
+        """
+        await self._archivist.maintain()  # measures the archive
+        added_bytes = max(0, self._archive.used_bytes - earlier_bytes)
+        undo_bytes = self._machine.registry.undo_index.bytes
+        self._archivist.set_capacity(self._limits.capacity_bytes + 2 * undo_bytes + added_bytes)
+        await self._archivist.maintain()
 
     async def _fill_gaps(self, maintenance: asyncio.Task[None]) -> None:
         while True:

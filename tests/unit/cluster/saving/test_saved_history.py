@@ -19,7 +19,7 @@ from lastgood_server.cluster.transfer.rate_limit import TokenBucket
 from lastgood_server.node.archive import records, run_lookup
 from lastgood_server.node.archive.runs import ChangesDatabase
 from lastgood_server.node.archive.worker import CHANGES_FILE
-from lastgood_server.node.log.commands import Tx
+from lastgood_server.node.log.commands import SetPolicyOp, Tx
 from tests.unit.cluster.archive.archiving import digest
 from tests.unit.cluster.archive.members import Members
 from tests.unit.node.rig import Rig
@@ -101,6 +101,17 @@ async def test_changes_that_only_the_undo_log_of_the_source_has_are_not_thinned(
     for name, lvc in thinned_versions:
         assert digest(await source.version(name, lvc)) == members.versions[name][lvc].digest
     await save(members, tmp_path / "save", is_resumed=is_resumed)
+    assert missing_versions(members, tmp_path / "save") == []
+
+
+async def test_run_does_not_thin_what_it_has_added(members, tmp_path):
+    """Each small change is archived with the state of its space, which is far larger than its undo record."""
+    for name in ROOMS:
+        members.change(Tx(name, [(0, members.rng.randbytes(200_000))]))
+        members.change(Tx(name, [(0, b"small")]))
+    members.apply(*(SetPolicyOp(name, {"undo_bytes": 1}) for name in ROOMS))
+    await save(members, tmp_path / "save")
+    assert (tmp_path / "save" / CHANGES_FILE).stat().st_size > 4 * MIB
     assert missing_versions(members, tmp_path / "save") == []
 
 
