@@ -41,6 +41,9 @@ CHANGE_SYMBOLS: Final = {"added": "+", "removed": "-", "changed": "~"}
 @click.argument("queries", metavar="[QUERY]…", nargs=-1)
 @click.option("--mode", type=click.Choice(list(MODES)), help="Output format, as for .mode.")
 @click.option("--csv", "as_csv", is_flag=True, help="Print CSV with a header row.")
+@click.option(
+    "--escape-formulas", is_flag=True, help="In CSV, put ' before text that a spreadsheet would evaluate, such as =1+1."
+)
 @click.option("--headers/--no-headers", default=None, help="Show column names.  [default: depends on the mode]")
 @click.option("--diff", is_flag=True, help="Show the rows that differ between the given moment and now.")
 @client_options
@@ -50,6 +53,7 @@ def sql(
     queries: tuple[str, ...],
     mode: str | None,
     as_csv: bool,
+    escape_formulas: bool,
     headers: bool | None,
     diff: bool,
 ) -> None:
@@ -65,6 +69,9 @@ def sql(
         raise click.UsageError("--mode, --csv and --json are mutually exclusive")
     is_interactive = not queries and sys.stdin.isatty()
     style = Style("csv" if as_csv else mode or _default_mode(client.out, queries, is_interactive), headers)
+    if escape_formulas and style.mode != "csv":
+        raise click.UsageError("--escape-formulas requires --csv or --mode csv")
+    style.escapes_formulas = escape_formulas
     if as_csv and headers is None:
         style.headers = True
     try:

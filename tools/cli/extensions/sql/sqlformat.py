@@ -5,7 +5,7 @@ from __future__ import annotations
 import csv
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import chain, islice, repeat
 from types import SimpleNamespace
 from typing import Any, Final, NamedTuple
@@ -14,7 +14,7 @@ import apsw
 import apsw.unicode
 import msgspec
 
-from lastgood_server.tools.cli.output import escape_controls, escape_json_for_stdout
+from lastgood_server.tools.cli.output import escape_controls, escape_json_for_stdout, warn
 
 Row = tuple[Any, ...]
 
@@ -23,6 +23,8 @@ NUMERIC_TYPES: Final = {int, float, type(None)}
 ROWS_PER_BATCH: Final = 1000  # The first batch determines the column widths.
 UNDECODED_BYTE: Final = re.compile("[\udc80-\udcff]")  # how `surrogateescape` represents an invalid byte
 _BARE_IDENTIFIER: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
+# The text that a spreadsheet evaluates. A signed number is harmless, and so is a sign on its own.
+_looks_like_formula: Final = re.compile(r"\s*(?![+-]\d+(?:\.\d*)?(?:[eE][+-]?\d+)?\Z)[=+@-].", re.DOTALL).match
 _DELETE_TABS_AND_NEWLINES: Final = dict.fromkeys(map(ord, "\t\r\n"))  # a table for `str.translate`
 
 
@@ -54,6 +56,8 @@ class Style:
     null: str = ""
     separator: str | None = None
     table: str = "table"
+    escapes_formulas: bool = False  # in CSV
+    _has_warned_of_formula: bool = field(default=False, init=False)
 
     def format(self, columns: Sequence[str], rows: Iterator[Row]) -> Iterator[str]:
         """Yields the formatted result in chunks, fetching rows as they are needed."""
@@ -104,11 +108,20 @@ class Style:
         # The writer quotes a CR only if its line terminator is CRLF, so the terminator is replaced afterwards.
         writer = csv.writer(SimpleNamespace(write=lines.append), delimiter=self.column_separator)
         if self._shows_headers():
-            writer.writerow(columns)
+            writer.writerow(self._handle_formulas(columns))
         for batch in chain([[]], _batches(rows)):  # The empty batch emits the header even if there are no rows.
-            writer.writerows(zip(*self._column_texts(batch), strict=True))
+            writer.writerows(zip(*map(self._handle_formulas, self._column_texts(batch)), strict=True))
             yield "".join([f"{line[:-2]}\n" for line in lines])
             lines.clear()
+
+    def _handle_formulas(self, cells: Sequence[str]) -> Sequence[str]:
+        """Escapes the cells that a spreadsheet would evaluate if that was requested, or else warns of the first one."""
+        if self.escapes_formulas:
+            return [f"'{cell}" if _looks_like_formula(cell) else cell for cell in cells]
+        if not self._has_warned_of_formula and (formula := next(filter(_looks_like_formula, cells), None)):
+            self._has_warned_of_formula = True
+            warn(f"a spreadsheet would evaluate the cell {formula[:40]!r}; --escape-formulas makes such cells text")
+        return cells
 
     def _format_jsonl(self, columns: Sequence[str], rows: Iterator[Row]) -> Iterator[str]:
         encode = msgspec.json.Encoder().encode_lines
