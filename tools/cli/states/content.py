@@ -19,19 +19,22 @@ from lastgood.connection.calls import none_if_not_found
 from lastgood.files import import_new, stream_snapshot_chunks
 from lastgood.files.hidden_spaces import retained_snapshot
 from lastgood.files.local_files import prepare_for_replacement
+from lastgood.memento.frame import looks_like_memento
+from lastgood.memento.placing import has_state_magic
 from lastgood.space import READ_BYTES_MAX
 from lastgood_server.tools.cli.argument_types import MOMENT, NON_NEGATIVE, SNAPSHOT, SPACE, SPACE_AT, with_moment
 from lastgood_server.tools.cli.client import Client, client_options
-from lastgood_server.tools.cli.output import size_text
+from lastgood_server.tools.cli.output import print_to_stderr, shell_quote, size_text
 from lastgood_server.tools.cli.rollbacks.update import warn_of_open_updates
 
 _JSON_BYTES_MAX: Final = 16 * 1024 * 1024
+_MAGIC_BYTES: Final = 4
 _STDOUT_PATHS: Final = (Path("-"), Path("/dev/stdout"))
 
 
 @click.command(
-    epilog="\b\nExample:\n  echo hello | lastgood write room-17 --offset 0 -\n  "
-    "lastgood write room-17 --offset 4096 page.bin"
+    epilog="\b\nExample:\n  echo hello | lastgood write terrain --offset 0 -\n  "
+    "lastgood write terrain --offset 4096 page.bin"
 )
 @click.argument("space", type=SPACE)
 @click.argument("file", type=click.File("rb"))
@@ -48,14 +51,35 @@ def write(client: Client, space: str, file: BinaryIO, offset: int, if_lvc: int |
     if not data:
         raise click.UsageError("there is nothing to write: the file is empty")
 
-    async def write_data(store: lastgood.Store) -> lastgood.Written:
+    async def write_data(store: lastgood.Store) -> tuple[lastgood.Written, bool]:
         handle = await store.space(space)
+        had_state = await _holds_state(handle)
         if if_lvc is not None:
-            return await handle.tx([(offset, data)], if_lvc=if_lvc)
-        return await handle.write(offset, data)
+            return await handle.tx([(offset, data)], if_lvc=if_lvc), had_state
+        return await handle.write(offset, data), had_state
 
-    response = client.run(write_data)
+    response, had_state = client.run(write_data)
     client.out.line(response, f"wrote {len(data)} bytes at {offset}: lvc {response.lvc}, epoch {response.epoch}")
+    writes_state = offset == 0 and _begins_like_state(data)
+    if had_state and not writes_state:
+        _warn_of_overwritten_state(space, undo_moment=f"lvc:{response.lvc - 1}")
+
+
+def _begins_like_state(content: bytes) -> bool:
+    return has_state_magic(content) or looks_like_memento(content)
+
+
+async def _holds_state(handle: lastgood.Space) -> bool:
+    try:
+        return _begins_like_state(await handle.read(0, _MAGIC_BYTES))
+    except lastgood.Refused:  # it must remain possible to overwrite a corrupt page
+        return False
+
+
+def _warn_of_overwritten_state(space: str, *, undo_moment: str) -> None:
+    print_to_stderr(f"warning: raw bytes were written over the saved state of {space}, so loading it may now fail.")
+    click.echo(f"To undo this:\n  lastgood rollback {shell_quote(space)} {undo_moment}", err=True)
+    click.echo(f"To save a JSON file as the state:\n  lastgood state set {shell_quote(space)} FILE", err=True)
 
 
 @click.command(
@@ -164,22 +188,31 @@ def import_(client: Client, space: str, file: Path, create: bool) -> None:
 
     The content is replaced atomically when the upload is complete. A SQLite database may remain in use, because the
     import takes a consistent copy that includes its write-ahead log. The old content is kept as a snapshot.
+
+    The file is stored as raw bytes. To save JSON as a state, use `lastgood state set`.
     """
     path = Path("/dev/stdin") if str(file) == "-" else file
 
-    async def import_content(store: lastgood.Store) -> lastgood.Imported:
+    async def import_content(store: lastgood.Store) -> tuple[lastgood.Imported, bool]:
+        """Also returns whether raw bytes have replaced a state."""
         with client.out.progress(f"import {file.name}") as progress:
             handle = await none_if_not_found(store.space(space))
             if handle is None:
-                return await import_new(store, space, path, progress=progress)
-            return await handle.import_file(path, progress=progress)
+                return await import_new(store, space, path, progress=progress), False
+            had_state = await _holds_state(handle)
+            imported = await handle.import_file(path, progress=progress)
+        with contextlib.suppress(lastgood.LastgoodError):  # the import has succeeded, whatever happens to this read
+            return imported, had_state and not await _holds_state(handle)
+        return imported, had_state
 
-    outcome = client.run(import_content)
+    outcome, has_lost_state = client.run(import_content)
     text = (
         f"imported {outcome.bytes} bytes ({size_text(outcome.bytes)}) into {space}: lvc {outcome.lvc}; "
         f"the state before is lvc {outcome.rollback_lvc}, snapshot {outcome.snapshot}"
     )
     client.out.line(outcome, text)
+    if has_lost_state:
+        _warn_of_overwritten_state(space, undo_moment=str(outcome.snapshot))
 
 
 @click.command(
