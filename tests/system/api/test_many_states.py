@@ -229,7 +229,8 @@ def test_listing_filters_projects_and_skips_other_content(api, prefix, user):
     api.good("DELETE", f"/v1/spaces/{names[0]}", If_Match=rows[0]["etag"])
     assert [row["state"] for row in listed(api, prefix=prefix, limit=1)][:11] == states[1:]
     command = "state", "list", "--prefix", prefix, "--where", "open = true", "seats"
-    assert [json.loads(line) for line in user.invoke(*command, "--json").stdout.splitlines()] == rows[1:]
+    partial_rows = [row | {"partial": True} for row in rows[1:]]
+    assert [json.loads(line) for line in user.invoke(*command, "--json").stdout.splitlines()] == partial_rows
     assert user.run(*command).splitlines()[0].endswith("  [2]")
 
 

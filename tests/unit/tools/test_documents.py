@@ -2,6 +2,7 @@
 
 import io
 import json
+import tracemalloc
 
 import pytest
 
@@ -79,3 +80,44 @@ def test_syntax_error_does_not_read_the_rest_of_the_file():
     with pytest.raises(BadDocument):
         list(read_documents(file, Layout("id")))
     assert file.tell() < 2 * documents.CHUNK_BYTES
+
+
+def test_row_with_one_field_of_a_state_is_imported_only_with_an_explicit_key():
+    row = b'{"space":"a","etag":"x","changed":null,"state":{"language":"en"},"partial":true}'
+    with pytest.raises(BadDocument, match="line 1: this row is partial"):
+        read(row, key=None)
+    assert read(row, key="space", value="state") == [(1, "u:a", b'{"language":"en"}')]
+
+
+def test_key_and_value_are_paths_unless_a_field_has_that_name():
+    row = b'{"_id": {"$oid": "65a1"}, "a": {"b": 1, "c/d": 19.90}, "a/b": 2}'
+    assert read(row, key="_id/$oid", value="/a/c~1d") == [(1, "u:65a1", b"19.90")]
+    assert read(row, key="a/b")[0].space == "u:2"
+    for key, reason in [("_id", "give a path"), ("_id/oid", "'_id' has no field 'oid'"), ("/a/b/c", "fields: none")]:
+        with pytest.raises(BadDocument, match=reason):
+            read(row, key=key)
+
+
+def test_unpaired_surrogate_is_replaced():
+    (document,) = read(rb'{"id": 1, "cut": "a\ud83d", "whole": "\ud83d\ude00", "text": "\\ud83d"}')
+    assert json.loads(document.state) == {"id": 1, "cut": "a\ufffd", "whole": "😀", "text": r"\ud83d"}
+
+
+def test_syntax_error_counts_characters():
+    with pytest.raises(BadDocument, match="at character 7 of the document"):
+        read('{"é😀" 2}'.encode())
+
+
+def test_oversized_document_is_refused_with_bounded_memory(monkeypatch):
+    limit_bytes = 4 << 20
+    monkeypatch.setattr(documents, "DOCUMENT_BYTES_MAX", limit_bytes)
+    file = io.BytesIO('{"id": 1, "name": "😀", "text": "'.encode() + b"x" * 3 * limit_bytes + b'"}')
+    tracemalloc.start()
+    try:
+        with pytest.raises(BadDocument, match="line 1: the document exceeds the limit of 4 MiB"):
+            list(read_documents(file, Layout("id")))
+        peak_bytes = tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+    assert peak_bytes < 3 * limit_bytes
+    assert file.tell() < limit_bytes + 2 * documents.CHUNK_BYTES

@@ -17,7 +17,7 @@ from lastgood.answers import SaveResult, StatesSaved
 from lastgood.errors import from_problem
 from lastgood.requests import StateSave
 from lastgood_server.tools.cli.client import Client, Failure, client_options, to_failure
-from lastgood_server.tools.cli.output import escape_controls
+from lastgood_server.tools.cli.output import escape_controls, warn
 from lastgood_server.tools.documents import BadDocument, Document, Layout, read_documents
 
 BATCH_DOCUMENTS_MAX: Final = 500
@@ -49,25 +49,36 @@ class Counts(msgspec.Struct):
     "  lastgood state import users.json --key email --prefix user:",
 )
 @click.argument("file", type=click.File("rb"))
-@click.option("--key", metavar="FIELD", help="Name each space after this top-level field, escaped if necessary.")
-@click.option("--value", metavar="FIELD", help="With --key, store only this field instead of the whole document.")
+@click.option(
+    "--key",
+    "keys",
+    metavar="PATH",
+    multiple=True,
+    help="Name each space after this field, such as id or '_id/$oid', escaped if necessary.",
+)
+@click.option("--value", metavar="PATH", help="With --key, store only this field instead of the whole document.")
 @click.option("--prefix", default="", help="Prepend this text to each key.")
 @click.option("--replace", is_flag=True, help="Overwrite existing states instead of skipping them.")
 @client_options
-def import_(client: Client, file: IO[bytes], key: str | None, value: str | None, prefix: str, replace: bool) -> None:
+def import_(
+    client: Client, file: IO[bytes], keys: tuple[str, ...], value: str | None, prefix: str, replace: bool
+) -> None:
     """Store each JSON document of a file (or - for stdin) in its own space.
 
     The file contains the output of `lastgood state list --json` or, with --key, JSON Lines or an array of objects.
     Missing spaces are created. The import is not atomic; if it is interrupted, run it again.
     """
-    if value is not None and key is None:
+    if value is not None and not keys:
         raise click.UsageError("--value requires --key")
-    layout = Layout(key, value, prefix)
+    if len(keys) > 1:
+        warn(f"keys cannot be combined; only the last --key, {keys[-1]!r}, is used")
+    layout = Layout(keys[-1] if keys else None, value, prefix)
     importer = _Importer(replace=replace, timeout_s=client.timeout_s)
 
     async def run(store: lastgood.Store) -> None:
+        documents = read_documents(file, layout)
         try:
-            await importer.run(store, read_documents(file, layout))
+            await importer.run(store, documents if value is None else _warn_of_json_in_strings(documents))
         except lastgood.LastgoodError as error:
             cause = to_failure(error, local=client.local)
             text = f"{cause.message}\n{importer.counts} so far; run the command again to continue"
@@ -170,6 +181,32 @@ class _Importer:
         if self._clock_s() >= self._progress_due_s:
             self._progress_due_s = self._clock_s() + PROGRESS_INTERVAL_S
             click.echo(text, err=True)
+
+
+def _warn_of_json_in_strings(documents: Iterator[Document]) -> Iterator[Document]:
+    """Passes the documents on, and warns of the first whose state is a string with a JSON object or array in it."""
+    for document in documents:
+        if _is_json_in_string(document.state):
+            warn(
+                f"line {document.line}: --value selects a string that contains JSON. It is stored as a string, which "
+                "has no fields. To store the JSON itself, decode it first, for example with `fromjson` in jq, and "
+                "import it with --replace."
+            )
+            yield document
+            break
+        yield document
+    yield from documents
+
+
+def _is_json_in_string(state: bytes) -> bool:
+    if not state.startswith(b'"'):
+        return False
+    try:
+        text = msgspec.json.decode(state, type=str)
+        msgspec.json.decode(text, type=msgspec.Raw)
+    except (msgspec.DecodeError, RecursionError):
+        return False
+    return text.lstrip().startswith(("{", "["))
 
 
 def _batches(documents: Iterator[Document]) -> Iterator[list[Document]]:
