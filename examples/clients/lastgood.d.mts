@@ -24,7 +24,8 @@ export interface Client {
   /** Opens a room. If it does not exist, creates it, or throws `Refused` (`not_found`) if `create` is false. */
   room<State = any>(name: string, options?: { create?: boolean | undefined }): Promise<Room<State>>;
 
-  /** Like `Room.change` for up to 16 rooms. Saves either all of them or none. */
+  /** Like `Room.change` for up to 16 rooms. Saves either all of them or none. Each state is saved to the room at its
+   * position, so `sort` throws a `TypeError` if it would change their order. */
   change<Rooms extends readonly Room[]>(
     rooms: readonly [...Rooms],
     modify: Modify<StatesOf<Rooms>>,
@@ -40,6 +41,14 @@ export interface Client {
 
   /** Lists the rooms whose names begin with `prefix`, ordered by name. */
   states<State = any>(prefix?: string, options?: ListOptions): Listing<State>;
+
+  /** Returns the state of a room, or `otherwise` if the room does not exist or has no state.
+   * Do not `put` a state that derives from the result, because that could undo a rollback. Use `Room.change`. */
+  get<State = any>(name: string): Promise<State | undefined>;
+  get<State = any>(name: string, otherwise: State): Promise<State>;
+
+  /** Deletes a room, whatever its version, and returns whether it existed. */
+  delete(name: string): Promise<boolean>;
 
   /** Replaces the state of a room, and creates the room if necessary. With `ifAbsent`, an existing state is kept.
    * Returns whether the state was stored. It never takes effect twice, but does not detect concurrent saves or

@@ -490,8 +490,8 @@ def test_only_creating_or_saving_a_room_sets_its_policy(back_end, rooms, meddler
     assert back_end("batch::5 save:a") == ["ok", "conflict"] and not is_conditional("a")
     meddler.once("^PATCH", refuse(507, "storage_full"))
     assert back_end("load:a save:a") == ["ok", "ok"] and not is_conditional("a")
-    assert back_end("save:a change:b,c load:new") == ["ok", "6,4", "ok"]
-    assert all(map(is_conditional, ["a", "b", "c", "new"]))
+    assert back_end("save:a load:new") == ["ok", "ok"]
+    assert is_conditional("a") and is_conditional("new")
 
 
 def test_changes_on_shared_handles_queue_without_conflicts_or_deadlocks(back_end):
@@ -541,6 +541,13 @@ def test_change_runs_its_function_again_only_after_a_conflict(back_end, rooms, m
 
 
 todays_back_ends = pytest.mark.parametrize("back_end_command", TODAY, indirect=True, ids=client_id)
+
+
+@todays_back_ends
+def test_change_does_not_make_later_puts_fail(back_end, rooms):
+    assert back_end("change:a change:b,c") == ["11", "11,9"]
+    for changed_room in rooms:
+        changed_room.api.good("PUT", f"{changed_room.path}/state?create=true", {"gold": 0})
 
 
 def pauses_of(meddler):
@@ -737,3 +744,91 @@ def test_listing_survives_a_failover_to_another_cluster(back_end_command, starte
         meddler.once(LIST, short_page)
         meddler.once(f"{LIST}.*after=", refuse(503, "no_leader"))
         assert back_end("list") == [",".join(f"{name}=1" for name in names)]
+
+
+# ---------------------------------------------------------------- calls by name, and common mistakes
+
+
+@pytest.fixture(params=TODAY, ids=client_id)
+def scenario_command(request, built, rooms, meddler):
+    """Returns the command that runs a scenario on a room with 10 coins."""
+    return lambda scenario: [*built(request.param, "mistakes"), scenario, meddler.urls[0], rooms[0].name]
+
+
+def scenarios_of(client: Path):
+    return pytest.mark.parametrize("scenario_command", [client], indirect=True, ids=client_id)
+
+
+def run_scenario(command: list) -> tuple[list[str], int]:
+    """Returns the printed lines, and the number of warnings about a shared handle."""
+    finished = subprocess.run(command, capture_output=True, text=True)
+    assert finished.returncode == 0, finished.stderr
+    return finished.stdout.splitlines(), finished.stderr.count("have both been saved")
+
+
+@pytest.mark.slow
+def test_get_and_delete_are_one_request_each_and_accept_a_missing_room(scenario_command, meddler):
+    lines, _ = run_scenario(scenario_command("by-name"))
+    assert lines == ["10", "true", "missing", "false", "bad_request", "bad_request"]
+    assert [request.method for request in meddler.requests] == ["GET", "DELETE"] * 2
+
+
+@pytest.mark.slow
+def test_retried_delete_spares_a_recreated_room(scenario_command, rooms, meddler):
+    meddler.once(
+        "^DELETE", lose_answer(lambda: rooms[0].api.good("PUT", f"{rooms[0].path}/state?create=true", {"gold": 5}))
+    )
+    lines, _ = run_scenario(scenario_command("by-name"))
+    assert lines[:3] == ["10", "true", "5"]
+
+
+@pytest.mark.slow
+@scenarios_of(JAVASCRIPT)
+def test_delete_without_a_name_sends_no_request(scenario_command, meddler):
+    assert run_scenario(scenario_command("no-name")) == (["TypeError", "default"], 0)
+    assert [request.method for request in meddler.requests] == ["GET"]
+
+
+@pytest.mark.slow
+@scenarios_of(GO)
+def test_go_get_reports_a_rounded_number(scenario_command, rooms):
+    rooms[0].save({"id": int(LONG[0])})
+    assert run_scenario(scenario_command("rounded")) == (["rounded"], 0)
+
+
+@pytest.mark.slow
+def test_saving_two_objects_of_one_version_warns_once(scenario_command):
+    assert run_scenario(scenario_command("sequential")) == ([], 0)
+    assert run_scenario(scenario_command("shared")) == ([], 1)
+
+
+@pytest.mark.slow
+@scenarios_of(GO)
+def test_go_warns_of_goroutines_that_save_by_value(scenario_command):
+    assert run_scenario(scenario_command("shared-by-value")) == ([], 1)
+
+
+@pytest.mark.slow
+@scenarios_of(JAVASCRIPT)
+def test_sorting_the_states_of_an_atomic_change_cannot_swap_them(scenario_command):
+    lines, _ = run_scenario(scenario_command("sort"))
+    assert lines == ["TypeError", "11,1", "11,2", "2,11", "50,11", "11"]
+
+
+@pytest.mark.slow
+def test_block_cannot_write_after_its_guard_has_rolled_back(scenario_command, rooms):
+    room = rooms[0]
+    with subprocess.Popen(
+        scenario_command("guard"), stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+    ) as process:
+        assert process.stdout.readline() == "true\n"
+        (update,) = room.api.good("GET", f"{room.path}/updates")
+        room.api.good("POST", f"/v1/updates/{update['id']}/abort")
+        process.stdin.close()
+        assert process.stdout.read().splitlines() == ["rolled back"] * 6 + ["failed", "10", "true"]
+
+
+@pytest.mark.slow
+@scenarios_of(JAVASCRIPT)
+def test_task_that_outlives_its_block_can_write_only_if_the_guard_succeeded(scenario_command):
+    assert run_scenario(scenario_command("outliving-task")) == (["rolled back", "true"], 0)

@@ -1,0 +1,130 @@
+// Usage: mistakes SCENARIO URL NAME. Prints a line for the outcome of each step.
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"time"
+
+	"driver/lastgood"
+)
+
+type state struct {
+	Gold int `json:"gold"`
+}
+
+var (
+	ctx    = context.Background()
+	client = &lastgood.Client{Nodes: os.Args[2:3]}
+	name   = os.Args[3]
+)
+
+func must[T any](value T, err error) T {
+	if err != nil {
+		panic(err)
+	}
+	return value
+}
+
+func report[T any](value T, err error) {
+	var refused *lastgood.Refused
+	switch {
+	case err == nil:
+		fmt.Println(value)
+	case errors.Is(err, lastgood.ErrRolledBack):
+		fmt.Println("rolled back")
+	case errors.Is(err, lastgood.ErrRounded):
+		fmt.Println("rounded")
+	case errors.As(err, &refused):
+		fmt.Println(refused.Code)
+	default:
+		fmt.Println(err)
+	}
+}
+
+func printGold() {
+	var stored state
+	if must(client.Get(ctx, name, &stored)) {
+		fmt.Println(stored.Gold)
+	} else {
+		fmt.Println("missing")
+	}
+}
+
+// writeAll writes in every possible way through the client and a new handle.
+func writeAll() {
+	other := must(client.Room(ctx, name))
+	must(other.Load(ctx, &state{}))
+	report(true, client.Put(ctx, name, state{-1}))
+	report(true, other.Save(ctx, state{-1}))
+	report(client.SaveBatch(ctx, []*lastgood.Room{other}, []any{state{-1}}))
+	report(true, other.Change(ctx, &state{}, func() error { return nil }))
+	report(true, other.Delete(ctx))
+	report(client.Delete(ctx, name))
+}
+
+func main() {
+	switch os.Args[1] {
+	case "by-name":
+		printGold()
+		report(client.Delete(ctx, name))
+		printGold()
+		report(client.Delete(ctx, name))
+		report(client.Delete(ctx, ""))
+		report(client.Get(ctx, ".", &state{}))
+	case "rounded":
+		report(client.Get(ctx, name, new(any)))
+	case "sequential":
+		room := must(client.Room(ctx, name))
+		for round := 0; round < 3; round++ {
+			var unused, loaded state
+			must(room.Load(ctx, &unused))
+			must(room.Load(ctx, &loaded))
+			must(0, room.Save(ctx, &loaded))
+			loaded.Gold++
+			must(0, room.Save(ctx, loaded))
+		}
+	case "shared":
+		room := must(client.Room(ctx, name))
+		states := []*state{{}, {}, {}}
+		for _, loaded := range states {
+			must(room.Load(ctx, loaded))
+		}
+		for _, loaded := range states {
+			loaded.Gold++
+			must(0, room.Save(ctx, loaded))
+		}
+	case "shared-by-value":
+		room := must(client.Room(ctx, name))
+		maySave, done := make(chan bool), make(chan bool)
+		for request := 0; request < 3; request++ {
+			go func() {
+				var loaded state
+				done <- must(room.Load(ctx, &loaded))
+				<-maySave
+				loaded.Gold++
+				done <- must(true, room.Save(ctx, loaded))
+			}()
+			<-done
+		}
+		for request := 0; request < 3; request++ {
+			maySave <- true
+			<-done
+		}
+	case "guard": // the test aborts the update after the first line, and then closes stdin
+		err := must(client.Room(ctx, name)).Guard(ctx, "v2", 10*time.Minute, func() error {
+			report(true, client.Put(ctx, name, state{20}))
+			must(io.ReadAll(os.Stdin))
+			writeAll()
+			return nil
+		})
+		if err != nil {
+			fmt.Println("failed")
+		}
+		printGold()
+		report(true, client.Put(ctx, name, state{30}))
+	}
+}
