@@ -36,8 +36,8 @@ class Rebuilder:
     """Whether an undeclared field may be a declared one that a newer schema has renamed, so that changing the latter
     is refused. False if a class without a codec may have saved the state; its fields can be replaced freely."""
     was_json: bool
-    rebuilt_objects: list[tuple[Path, Any]] = dataclasses.field(default_factory=list)
-    """All objects and dicts of the changed state."""
+    rebuilt_values: list[tuple[Path, Any]] = dataclasses.field(default_factory=list)
+    """All objects and containers of the changed state."""
     differs_from_class: bool = False  # set once an undeclared field has been added, or a declared one omitted
 
     def rebuild(self, value: Any, path: Path) -> Any:
@@ -48,12 +48,13 @@ class Rebuilder:
         if isinstance(value, dict):
             return self._rebuild_object(value, value, path)
         if isinstance(value, COLLECTION_TYPES):
+            self.rebuilt_values.append((path, value))
             items = [self.rebuild(item, (*path, index)) for index, item in enumerate(value)]
             try:
                 return cls(items) if self.encoding is Kind.PLAIN and cls in COLLECTION_TYPES else items
             except TypeError:  # the members of a set have become dicts
                 return items
-        if (names := _field_names(cls)) is None:
+        if (names := field_names(cls)) is None:
             return self._rebuild_scalar(value, path)
         config = getattr(cls, "__struct_config__", None)
         fields = {config.tag_field: config.tag} if config and config.tag is not None else {}
@@ -73,7 +74,7 @@ class Rebuilder:
         return _as_float(stored_value, path) if self.was_json and type(value) is float else value
 
     def _rebuild_object(self, instance: Any, fields: dict[Any, Any], path: Path) -> dict[Any, Any]:
-        self.rebuilt_objects.append((path, instance))
+        self.rebuilt_values.append((path, instance))
         rebuilt_fields = {}
         for key, value in fields.items():
             stored_key = key.value if isinstance(key, Enum) else key
@@ -132,7 +133,7 @@ def _as_float(number: float, path: Path) -> float:
 
 
 @lru_cache(maxsize=256)
-def _field_names(cls: Any) -> list[tuple[str, str]] | None:
+def field_names(cls: Any) -> list[tuple[str, str]] | None:
     """Returns the attribute name and the stored name of each field, or None if the class is not saved by fields."""
     if issubclass(cls, msgspec.Struct):
         return list(zip(cls.__struct_fields__, cls.__struct_encode_fields__, strict=True))
