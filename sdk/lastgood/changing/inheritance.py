@@ -48,7 +48,9 @@ def inherit_fields(origins: Origins, saved_values: list[tuple[Path, Any]]) -> bo
     """
     saved_ids = {id(value) for _, value in saved_values}
     removed = [origin for identity, origin in origins.objects.items() if identity not in saved_ids]
-    affected_classes = {type(origin.instance) for origin in removed if origin.undeclared or origin.unstored_defaults}
+    affected_classes = {
+        type(origin.instance) for origin in removed if origin.has_other_fields or origin.unstored_defaults
+    }
     added = [value for _, value in saved_values if type(value) in affected_classes and id(value) not in origins.objects]
     if not added:
         return False

@@ -36,6 +36,7 @@ class Rebuilder:
     """Whether an undeclared field may be a declared one that a newer schema has renamed, so that changing the latter
     is refused. False if a class without a codec may have saved the state; its fields can be replaced freely."""
     was_json: bool
+    awaits_migration: bool  # the state is older than the codec, and keeps its shape for a migration
     rebuilt_values: list[tuple[Path, Any]] = dataclasses.field(default_factory=list)
     """All objects and containers of the changed state."""
     differs_from_class: bool = False  # set once an undeclared field has been added, or a declared one omitted
@@ -87,6 +88,8 @@ class Rebuilder:
             if fields.get(name, default) == default:
                 rebuilt_fields.pop(name, None)
                 self.differs_from_class = True
+            elif self.awaits_migration:
+                raise unmigrated_error("change", (*path, name))
             elif self.has_codec:
                 location = path_text((*path, name))
                 raise Unsavable(
@@ -103,7 +106,11 @@ class Rebuilder:
             rebuilt_fields = self._undeclared_fields(origin) | rebuilt_fields
             self.differs_from_class = True
         # The stored order of the fields keeps the write small.
-        return {name: None for name in origin.stored if name in rebuilt_fields} | rebuilt_fields
+        rebuilt_fields = {name: None for name in origin.stored if name in rebuilt_fields} | rebuilt_fields
+        if origin.stored_names:
+            self.differs_from_class = True
+            return {origin.stored_names.get(name, name): value for name, value in rebuilt_fields.items()}
+        return rebuilt_fields
 
     def _undeclared_fields(self, origin: Origin) -> dict[Any, Any]:
         """Returns an object's undeclared fields in this state's encoding. Raises Unsavable if that alters them."""
@@ -121,6 +128,15 @@ class Rebuilder:
                 f"the undeclared fields of {location} do not fit the encoding of their new state", path=location
             )
         return fields
+
+
+def unmigrated_error(verb: str, path: Path) -> Unsavable:
+    location = path_text(path)
+    return Unsavable(
+        f"cannot {verb} {location}: the state still has the fields of an older codec, and their migration could "
+        "overwrite this value or fail on it; nothing was saved. Migrate the state first",
+        path=location,
+    )
 
 
 def _as_float(number: float, path: Path) -> float:

@@ -254,6 +254,11 @@ class ArrayCodec(_RowsCodec["numpy.ndarray[Any, Any]"]):
         return rows
 
 
+def stored_field_names(memento: Memento) -> set[str]:
+    layout, _, _ = _parse_payload(memento)
+    return set(layout.names)
+
+
 def rows_as_saved(memento: Memento, codec: object) -> Any:
     """Returns the rows with their stored fields: as an array if `codec` is an ArrayCodec, otherwise as tuples."""
     layout, _, _ = _parse_payload(memento)
