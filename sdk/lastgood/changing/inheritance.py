@@ -23,6 +23,7 @@ from lastgood.changing.origins import MISSING, Origin, Origins, Path, content_ke
 from lastgood.changing.rebuilding import field_names
 from lastgood.memento.defaults import COLLECTION_TYPES
 from lastgood.memento.frame import Unsavable
+from lastgood.memento.mirrors import is_model
 
 _log: Final = logging.getLogger("lastgood.change")
 _NOT_LOADED: Final[Path] = (MISSING,)  # the loaded path of a new object that replaces nothing
@@ -200,7 +201,8 @@ def _is_unique(declared_field: Any, value: Any, stored: Any) -> bool:
         return False
     if isinstance(value, tuple | frozenset):
         return bool(value)
-    return isinstance(value, dict | list | set) or field_names(type(value)) is not None
+    cls: Any = type(value)
+    return cls in (dict, list, set) or field_names(cls) is not None or is_model(cls)
 
 
 def _content(node: Any, instance: Any, origin: Origin | None) -> list[Hashable]:
@@ -212,6 +214,8 @@ def _no_traits(node: Any, instance: Any, origin: Origin | None) -> list[Hashable
 
 
 def _is_frozen(cls: Any) -> bool:
+    if is_model(cls):
+        return bool(cls.model_config.get("frozen"))
     options = getattr(cls, "__dataclass_params__", None) or getattr(cls, "__struct_config__", None)
     is_frozen_by_attrs = cls.__setattr__.__name__ == "_frozen_setattrs"
     return is_frozen_by_attrs or getattr(options, "frozen", False)

@@ -18,6 +18,8 @@ from lastgood.changing.origins import SCALAR_TYPES, Origin, Origins, Path, path_
 from lastgood.memento import exact
 from lastgood.memento.defaults import COLLECTION_TYPES
 from lastgood.memento.frame import Kind, Unsavable
+from lastgood.memento.mirrors import is_model
+from lastgood.memento.models import saved_form, to_plain
 from lastgood.memento.plain import pack_plain
 
 
@@ -40,6 +42,7 @@ class Rebuilder:
     rebuilt_values: list[tuple[Path, Any]] = dataclasses.field(default_factory=list)
     """All objects and containers of the changed state."""
     differs_from_class: bool = False  # set once an undeclared field has been added, or a declared one omitted
+    has_models: bool = False  # set once a pydantic model has been found
 
     def rebuild(self, value: Any, path: Path) -> Any:
         """Returns `value` as plain data. Raises Unsavable if stored data would be lost."""
@@ -56,7 +59,7 @@ class Rebuilder:
             except TypeError:  # the members of a set have become dicts
                 return items
         if (names := field_names(cls)) is None:
-            return self._rebuild_scalar(value, path)
+            return self._rebuild_model(value, path) if is_model(cls) else self._rebuild_scalar(value, path)
         config = getattr(cls, "__struct_config__", None)
         fields = {config.tag_field: config.tag} if config and config.tag is not None else {}
         for name, stored_name in names:
@@ -66,8 +69,17 @@ class Rebuilder:
         rebuilt_fields = self._rebuild_object(value, fields, path)
         return list(rebuilt_fields.values()) if config and config.array_like else rebuilt_fields
 
+    def _rebuild_model(self, model: Any, path: Path) -> Any:
+        self.has_models = True
+        form = saved_form(model)
+        if isinstance(form, dict) and not model.__pydantic_root_model__:
+            return self._rebuild_object(model, form, path)
+        return self.rebuild(form, path)
+
     def _rebuild_scalar(self, value: Any, path: Path) -> Any:
         if id(value) not in self.origins.json_values:
+            if self.has_models:
+                return to_plain(value)
             return value.value if isinstance(value, Enum) else value
         _, stored_value = self.origins.json_values[id(value)]
         if self.encoding is Kind.JSON:
@@ -78,7 +90,7 @@ class Rebuilder:
         self.rebuilt_values.append((path, instance))
         rebuilt_fields = {}
         for key, value in fields.items():
-            stored_key = key.value if isinstance(key, Enum) else key
+            stored_key = to_plain(key) if self.has_models else key.value if isinstance(key, Enum) else key
             rebuilt_fields[stored_key] = value if type(value) in SCALAR_TYPES else self.rebuild(value, (*path, key))
         origin = self.origins.objects.get(id(instance))
         if origin is None:

@@ -22,7 +22,8 @@ from lastgood.memento import exact
 from lastgood.memento.comparison import DEPTH_MAX
 from lastgood.memento.defaults import DefaultsFiller
 from lastgood.memento.frame import DamagedMemento, Incompatible, Kind, Memento, Unsavable
-from lastgood.memento.mirrors import has_fields
+from lastgood.memento.mirrors import has_fields, is_model
+from lastgood.memento.models import load_model
 from lastgood.memento.plain import NO_SCHEMA, pack_plain, unpack_plain
 from lastgood.memento.protobuf import ProtobufCodec
 from lastgood.memento.structs import Codec, DeferredChecks, StructCodec, encode_payload
@@ -75,7 +76,7 @@ def unpack_anything(memento: Memento, kind: Any = None) -> Any:
     """
     if kind is Memento:
         return memento
-    if has_fields(type(kind)):
+    if kind is not None and (has_fields(type(kind)) or is_model(type(kind))):
         raise TypeError(f"pass the class {type(kind).__name__}, not an instance of it")
     if hasattr(kind, "unpack"):
         return kind.unpack(memento)
@@ -96,7 +97,7 @@ def unpack_anything(memento: Memento, kind: Any = None) -> Any:
             return _to_ndarray(msgspec.msgpack.decode(memento.payload, type=_Array))
         if kind is None:
             return GENERIC_DECODERS[memento.kind](memento.payload)
-        value = GENERIC_DECODERS[memento.kind](memento.payload, type=kind)
+        value = GENERIC_DECODERS[memento.kind](memento.payload, type=kind, dec_hook=load_model)
         _defaults_of(kind).fill(value)  # no codec does this when an object in a dict or list is saved again
         return value
     except msgspec.ValidationError as error:

@@ -21,6 +21,7 @@ from typing import Any, Final
 import msgspec
 
 from lastgood.memento.comparison import DEPTH_MAX, instant_key
+from lastgood.memento.mirrors import is_model
 
 UNSAVABLE_TYPES: Final[tuple[tuple[str, tuple[type, ...]], ...]] = (
     ("a lock", (_thread.LockType, type(threading.RLock()), asyncio.Lock, threading.Condition, threading.Semaphore)),
@@ -59,6 +60,10 @@ def children(value: Any) -> Iterator[tuple[str, Any]]:
     elif dataclasses.is_dataclass(value) and not isinstance(value, type):
         for field in dataclasses.fields(value):
             yield f".{field.name}", getattr(value, field.name, None)
+    elif is_model(type(value)):
+        names = [name for name, field in type(value).model_fields.items() if not field.exclude]
+        for name in (*names, *(value.model_extra or ())):
+            yield f".{name}", getattr(value, name, None)
     elif isinstance(value, dict):
         for key, child in value.items():
             yield f"[{key!r}] (the key)", key
@@ -202,7 +207,7 @@ def _describe_difference(saved: Any, loaded: Any) -> str | None:
         return None if saved.keys() == loaded.keys() else "other keys come back"
     if isinstance(saved, list | tuple):
         return None if len(saved) == len(loaded) else f"{len(saved)} items come back as {len(loaded)}"
-    if isinstance(saved, msgspec.Struct) or dataclasses.is_dataclass(saved):
+    if isinstance(saved, msgspec.Struct) or dataclasses.is_dataclass(saved) or is_model(type(saved)):
         return None
     is_time = isinstance(saved, datetime | time)
     saved_key = instant_key(saved) if is_time else saved

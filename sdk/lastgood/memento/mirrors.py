@@ -135,6 +135,12 @@ def has_fields(cls: Any) -> bool:
     return isinstance(cls, type) and (dataclasses.is_dataclass(cls) or issubclass(cls, msgspec.Struct))
 
 
+def is_model(cls: Any) -> bool:
+    """Returns whether a class is a pydantic 2 model (`models.py`)."""
+    # Models have a metaclass. Testing that first avoids the slow lookup of a missing attribute.
+    return type(cls) is not type and hasattr(cls, "__pydantic_fields_set__")
+
+
 def fields_of(cls: Any) -> list[_Field]:
     """Describes the fields of a dataclass or a Struct in a common form."""
     no_default: Any = msgspec.NODEFAULT

@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
+from enum import Enum
+from functools import lru_cache
 from gc import get_referents
 from itertools import chain
 from types import NoneType
@@ -21,7 +23,8 @@ import msgspec
 from lastgood.memento.comparison import DEPTH_MAX
 from lastgood.memento.diagnostics import INT_MAX, INT_MIN
 from lastgood.memento.frame import FINGERPRINT_BYTES, Kind, Memento
-from lastgood.memento.mirrors import has_fields
+from lastgood.memento.mirrors import has_fields, is_model
+from lastgood.memento.models import dump_model
 from lastgood.memento.proving import VALUES_PER_STEP, split_into_columns
 from lastgood.memento.structs import DEFERRED_CHECK_BYTES_MIN, DeferredChecks, explain_encoding_errors
 
@@ -35,11 +38,13 @@ Converter = Callable[[Any], Any]
 def pack_plain(value: Any, name: str, *, exact: bool = False, deferred_checks: DeferredChecks | None = None) -> Memento:
     """Packs a plain value. Raises Unsavable with the path of a part that would be loaded differently.
 
-    With `exact`, tuples are loaded as tuples instead of lists, and objects, which would be loaded as dicts, are
-    rejected. If `deferred_checks` is given, the slow check of a large value is appended to it instead of being run. The
-    memento is then valid only if that check yields True.
+    With `exact`, tuples are loaded as tuples instead of lists, and objects and string enums, which would be loaded as
+    dicts and strings, are rejected. If `deferred_checks` is given, the slow check of a large value is appended to it
+    instead of being run. The memento is then valid only if that check yields True.
     """
     with explain_encoding_errors(value, name) as reject:
+        if not exact and is_model(type(value)):
+            value = dump_model(value)
         try:
             kind = Kind.STRUCT
             payload = msgspec.msgpack.encode(value)
@@ -57,10 +62,10 @@ def pack_plain(value: Any, name: str, *, exact: bool = False, deferred_checks: D
     return Memento(kind=kind, schema=name, version=1, fingerprint=NO_SCHEMA, payload=payload)
 
 
-def unpack_plain(payload: bytes | memoryview, type: Any = Any) -> Any:
+def unpack_plain(payload: bytes | memoryview, type: Any = Any, dec_hook: Any = None) -> Any:
     """Decodes a value, and converts it to `type`. Raises MsgspecError or ValueError."""
     value = msgspec.msgpack.decode(payload, ext_hook=_decode_extension)
-    return value if type is Any else msgspec.convert(value, type=type)
+    return value if type is Any else msgspec.convert(value, type=type, dec_hook=dec_hook)
 
 
 def _is_object(cls: type) -> bool:
@@ -68,6 +73,17 @@ def _is_object(cls: type) -> bool:
     the class.
     """
     return has_fields(cls) or hasattr(cls, "__attrs_attrs__")
+
+
+@lru_cache(maxsize=256)
+def _is_string_enum(cls: Any) -> bool:
+    """Returns whether the members of a class are strings that equal their values, as which they are loaded."""
+    return issubclass(cls, Enum) and issubclass(cls, str) and all(member == member.value for member in cls)
+
+
+def _without_string_enum(value: Any) -> Any:
+    cls: Any = type(value)
+    return value.value if _is_string_enum(cls) else value
 
 
 def _check_round_trip(value: Any, exact: bool) -> Iterator[bool | None]:
@@ -93,7 +109,9 @@ def _check_round_trip(value: Any, exact: bool) -> Iterator[bool | None]:
         if not non_scalar_types:
             continue
         special_types = non_scalar_types - container_types
-        if any(cls is not datetime and (exact or not _is_object(cls)) for cls in special_types):
+        if any(
+            cls is not datetime and (exact or not (_is_object(cls) or _is_string_enum(cls))) for cls in special_types
+        ):
             return
         if special_types:
             if any(type(item) is datetime and item.tzinfo is not UTC for item in column):
@@ -120,20 +138,24 @@ def _with_extensions(value: Any, reject: Converter, exact: bool) -> Any:
 
     Dict keys and set members are always encoded exactly, because a tuple that became a list would be unhashable.
     """
-    cls = type(value)
+    cls: Any = type(value)
     if (cls is int and INT_MIN <= value <= INT_MAX) or cls in LOSSLESS_TYPES:
         return value
     if cls is list or (cls is tuple and not exact):
         return [child if type(child) in LOSSLESS_TYPES else _with_extensions(child, reject, exact) for child in value]
-    if cls is dict and (
-        LOSSLESS_TYPES.issuperset(map(type, value)) or all(_with_extensions(key, reject, True) is key for key in value)
-    ):
+    has_lossless_keys = cls is dict and LOSSLESS_TYPES.issuperset(map(type, value))
+    if not has_lossless_keys and not exact and cls in (dict, set, frozenset):
+        keys = map(_without_string_enum, value)
+        value = dict(zip(keys, value.values(), strict=True)) if cls is dict else cls(keys)
+    if cls is dict and (has_lossless_keys or all(_with_extensions(key, reject, True) is key for key in value)):
         return {
             key: child if type(child) in LOSSLESS_TYPES else _with_extensions(child, reject, exact)
             for key, child in value.items()
         }
     if cls not in EXTENSION_TYPES or (cls is time and value.tzinfo is not None):
-        return value if _is_object(cls) and not exact else reject(value)
+        if is_model(cls) and not exact:
+            return _with_extensions(dump_model(value), reject, exact)
+        return value if (_is_object(cls) or _is_string_enum(cls)) and not exact else reject(value)
     name, split, _ = EXTENSION_TYPES[cls]
     parts = split(value)
     if cls is dict:
