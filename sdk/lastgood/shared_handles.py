@@ -1,0 +1,106 @@
+"""Detects that a save would overwrite the work of another task or thread that uses the same handle.
+
+A handle has one version, which each load and save advances, so the nodes cannot detect this. The handle therefore
+numbers its *events*: its saves, and its loads of a newer version. It remembers the number at which each object was last
+loaded or saved. An object is outdated for a caller if another caller has caused a later event.
+
+Dicts and lists cannot be referenced weakly, and the ID of a freed object is reused, so the objects are kept alive. A
+periodic sweep releases those that the program no longer references, and the oldest ones beyond the limits. The table is
+shared by all handles, so that the limits hold for the process. It needs no lock, because dict operations are atomic.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import weakref
+from sys import getrefcount
+from typing import Any, Final, TypeAlias
+
+OBJECTS_MAX: Final = 8_192
+BYTES_MAX: Final = 64 << 20  # the encoded size of all remembered objects
+# A sweep is due once this many bytes have been added, so that its cost is small compared with that of encoding them.
+SWEEP_BYTES_MIN: Final = 16 << 10
+SWEEP_BYTES_PER_OBJECT: Final = 256
+ENTRY_BYTES: Final = 512  # added to the size of each object
+# Python shares such values between unrelated parts of a program, so their identity says nothing about their origin.
+_SHARED_TYPES: Final = frozenset({type(None), bool, int, float, str, bytes, tuple, frozenset})
+
+Caller: TypeAlias = "weakref.ref[Any]"  # a task or a thread; unlike an ID, the reference is never reused
+_Entry: TypeAlias = "tuple[object, HandleHistory, int, int]"  # the object, its handle, its event number and its size
+
+
+def current_caller() -> Caller:
+    """Returns the running task, or the thread if there is none. Compare the results with `is`."""
+    loop = asyncio._get_running_loop()
+    task = None if loop is None else asyncio.current_task(loop)
+    return weakref.ref(task or threading.current_thread())
+
+
+def _reference_count(entry: tuple[object, ...]) -> int:
+    return getrefcount(entry[0])
+
+
+_UNUSED_REFERENCE_COUNT: Final = _reference_count(([],))  # that of an object which only its entry references
+
+
+class _RecentObjects:
+    """The objects that were loaded or saved most recently, each with the last handle that did so."""
+
+    def __init__(self) -> None:
+        self.entries: dict[int, _Entry] = {}  # by the object's ID, least recent first
+        self._bytes_until_sweep = SWEEP_BYTES_MIN
+
+    def add(self, value: object, history: HandleHistory, event_number: int, size_bytes: int) -> None:
+        key = id(value)
+        self.entries.pop(key, None)
+        self.entries[key] = value, history, event_number, size_bytes
+        self._bytes_until_sweep -= size_bytes + ENTRY_BYTES
+        if self._bytes_until_sweep < 0:
+            self._sweep()
+
+    def _sweep(self) -> None:
+        kept_count = 0
+        kept_bytes = 0
+        for key, entry in reversed(self.entries.copy().items()):
+            _, _, _, size_bytes = entry
+            is_in_use = _reference_count(entry) > _UNUSED_REFERENCE_COUNT
+            if is_in_use and kept_count < OBJECTS_MAX and kept_bytes + size_bytes <= BYTES_MAX:
+                kept_count += 1
+                kept_bytes += size_bytes
+            else:
+                self.entries.pop(key, None)
+        self._bytes_until_sweep = SWEEP_BYTES_MIN + SWEEP_BYTES_PER_OBJECT * kept_count
+
+
+_recent_objects: Final = _RecentObjects()
+
+
+class HandleHistory:
+    """Records which callers have loaded and saved which objects through one handle."""
+
+    __slots__ = ("_event_number", "_last_caller", "_last_event_by_others")
+
+    def __init__(self) -> None:
+        self._event_number = 0
+        self._last_caller: Caller | None = None
+        self._last_event_by_others = 0  # the number of the last event that `_last_caller` did not cause
+
+    def record(self, value: object, size_bytes: int, caller: Caller, *, is_event: bool) -> None:
+        """Records a load or save of `value`, whose encoding has `size_bytes`."""
+        if is_event:
+            if caller is not self._last_caller:
+                self._last_caller = caller
+                self._last_event_by_others = self._event_number
+            self._event_number += 1
+        if type(value) not in _SHARED_TYPES:
+            _recent_objects.add(value, self, self._event_number, size_bytes)
+
+    def is_outdated(self, value: object, caller: Caller) -> bool:
+        """Returns whether saving `value` would discard what another caller has saved or loaded since."""
+        entry = _recent_objects.entries.get(id(value))
+        if entry is None:
+            return False
+        _, history, event_number, _ = entry
+        last_event_by_others = self._last_event_by_others if caller is self._last_caller else self._event_number
+        return history is self and event_number < last_event_by_others
