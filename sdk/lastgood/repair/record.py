@@ -197,7 +197,7 @@ class RepairRecord:
         info = await none_if_not_found(self._store.space_info(self._space_name))
         if info is None:
             return
-        self._space = await self._store._unguarded_handle(info)
+        self._space = await self._store._current_handle(info)
         self._lvc = info.lvc
         if info.size and await self._space.read(0, len(HEADER)) != HEADER:
             raise RepairFailed(f"space {self._space_name} is not a repair record that this release can read")
@@ -232,7 +232,7 @@ class RepairRecord:
     async def _open_space(self) -> RepairHandle:
         if self._space is None:
             info = await self._store.ask(PutSpace(space=self._space_name))
-            self._space = await self._store._unguarded_handle(info)
+            self._space = await self._store._current_handle(info)
         return self._space
 
     async def add(self, line: Line) -> None:
