@@ -52,7 +52,7 @@ export function Warnings({ report, children }) {
   const { one_sided: oneSided = [], writers = [], without: skipped = [], unknown_paths: unknownPaths, incomplete, notice } = report ?? {};
   const warnings = [
     children,
-    ...report?.warnings ?? [],
+    ...(report?.warnings ?? []).filter((text) => !notice?.includes(text)),
     oneSided.length > 0 && html`<${OneSidedSaves} saves=${oneSided} />`,
     report?.one_sided_complete === false && "Not all undone changes could be checked for atomic saves with other spaces.",
     writers.length > 0

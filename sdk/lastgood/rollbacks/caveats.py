@@ -7,6 +7,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from lastgood.answers import SpacesRolledBack
+from lastgood.states.migration_count import ROLLBACK_WARNING
 
 LISTED_NAMES_MAX: Final = 20
 REASON_OUTSIDE_PERIOD: Final = "did not go from good to bad within the period"
@@ -30,6 +31,9 @@ def with_caveats(result: SpacesRolledBack) -> SpacesRolledBack:
     if result.dry_run and (result.changed or result.made or result.writes):
         advice = preview_advice(result.writes, at_most=bool(result.at_most), deleted_count=result.made, is_undo=is_undo)
     warnings = []
+    _, migration_warning, details = (result.notice or "").partition(ROLLBACK_WARNING)
+    if migration_warning:  # it also remains in `notice`, where older clients expect it
+        warnings.append(migration_warning + details)
     if is_undo and result.writes:
         if result.dry_run:
             verb = "may overwrite" if result.at_most else "would overwrite"

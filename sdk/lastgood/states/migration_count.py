@@ -1,4 +1,4 @@
-"""The field in which a state counts its migration steps. Hot updates, repairs and partial rollbacks read it."""
+"""The field in which a state counts its migration steps. Saves, hosts, repairs and partial rollbacks read it."""
 
 from __future__ import annotations
 
@@ -31,14 +31,23 @@ def migration_count_of(state: Any) -> Any:
 
 def decode_migration_count(memento: object) -> Any:
     """Like `migration_count_of` for an encoded state. The other fields are not decoded if that can be avoided."""
-    if not isinstance(memento, Memento) or memento.kind not in GENERIC_DECODERS:
-        return None
-    if MIGRATION_COUNT_FIELD.encode() not in bytes(memento.payload):
+    if not isinstance(memento, Memento) or memento.kind not in GENERIC_DECODERS or not _mentions_field(memento):
         return None
     decode = GENERIC_DECODERS[memento.kind]
     with suppress(msgspec.ValidationError):  # the state is not a map, or has keys that are not strings
         return migration_count_of(decode(memento.payload, type=_CountOnly))
     return migration_count_of(decode(memento.payload))
+
+
+def has_migration_count(state: Any, memento: Memento) -> bool:
+    """Returns whether the encoding of `state` has the field. A codec may omit an attribute."""
+    if migration_count_of(state) is not None:
+        return _mentions_field(memento)
+    return decode_migration_count(memento) is not None
+
+
+def _mentions_field(memento: Memento) -> bool:
+    return MIGRATION_COUNT_FIELD.encode() in bytes(memento.payload)
 
 
 def migration_counts_differ(first: Any, *others: Any) -> bool:
