@@ -269,6 +269,7 @@ class BaseHost(ABC, Generic[G]):
         if function == "tick":
             self._timings.add(start_s, end_s)
         if state_sync is not None:
+            state_sync.unsaved_ticks += 1
             if end_s >= state_sync.next_check_at and not state_sync.enforce_invariant(game):
                 return None
             if state_sync.tick_waiter is not None:

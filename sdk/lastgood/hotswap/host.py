@@ -73,8 +73,8 @@ class Host(BaseHost[Guard]):
     With a `room` (a `lastgood.Space`), the state is loaded when the host is entered. It is saved between ticks every
     `save_every_s`, at each switch, and on exit. If a swap fails or its process dies, the room is rolled back to the
     switch. Checks continue after the probation: a tick that raises returns None, and a state that violates the
-    invariant is replaced with the last saved one; see `health` and `take_back`. If another client rolls back or saves
-    to the room, the host adopts that state between ticks.
+    invariant is replaced with the last saved one; see `health` and `take_back`. If another client rolls the room back
+    or changes its state, the host adopts that state between ticks, and `health` counts the unsaved ticks as lost.
 
     A `room` may also be a `lastgood.Arena` with a space. The state is then its memory: docs/arena.md.
 
