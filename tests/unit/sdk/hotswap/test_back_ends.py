@@ -12,6 +12,7 @@ import lastgood
 from lastgood import hotswap
 from tests.unit.sdk.fake_cluster import FakeCluster
 from tests.unit.sdk.hotswap.hosts import NEVER_S, PATIENT, swap
+from tests.unit.sdk.memento.unreliable_space import Doubtful
 from tests.unit.sdk.turns import turned
 
 
@@ -80,6 +81,16 @@ async def test_real_change_wins_and_the_loss_is_counted(host: hotswap.Host, room
         await host._room_sync.save()
         assert host.state["ticks"] == 1 and repr(host.state["money"]) == repr(money)
         assert (host.health.reloads, host.health.lost_ticks) == (1, 3)
+
+
+async def test_change_that_reverts_a_save_with_unknown_outcome_wins(host: hotswap.Host, room: lastgood.Space) -> None:
+    async with host:
+        await host.tick()
+        host._room_sync._state_saver.memory._space = Doubtful(room, tx=["applied"])
+        with pytest.raises(lastgood.UnknownOutcome):
+            await host._room_sync.save()
+        await room.change(lambda state: state.update(ticks=0))
+    assert (await room.load())["ticks"] == 0
 
 
 async def test_rollback_to_the_same_state_discards_the_unsaved_ticks(
