@@ -23,6 +23,7 @@ def test_generated_unit_is_valid_and_does_not_restart_after_fatal_errors(tmp_pat
     program, *arguments = shlex.split(start.removeprefix("ExecStart="))
     assert program.endswith("/bin/lastgood") and arguments == ["node", "--config", "/etc/lastgood/n1.toml"]
     assert f"RestartPreventExitStatus={EXIT_USAGE} {EXIT_FATAL}" in lines
+    assert "OOMPolicy=continue" in lines[lines.index("[Service]") : lines.index("[Install]")]
     # With systemd's own limit of five starts in ten seconds a node would stay down after its fault has passed.
     assert "StartLimitIntervalSec=0" in lines[lines.index("[Unit]") : lines.index("[Service]")]
     if shutil.which("systemd-analyze") is None:
