@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import shlex
 import shutil
 import sys
 import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Callable, MutableMapping
 from pathlib import Path
 from typing import Any, Final
 
@@ -50,6 +51,7 @@ def run_demo(user_file: Path | None, *, keep: bool, as_json: bool, say: Callable
 
     The temporary directory is deleted unless `keep` is set or something failed.
     """
+    ignored_variables = remove_user_settings(os.environ)
     directory = Path(tempfile.mkdtemp(prefix="lastgood-demo-"))
     started = time.monotonic()
     fabric = Fabric()
@@ -73,11 +75,22 @@ def run_demo(user_file: Path | None, *, keep: bool, as_json: bool, say: Callable
         if all_passed and not left_running:
             shutil.rmtree(directory, ignore_errors=True)
     _print_summary(say, step_results, all_passed, left_running, directory, cluster, time.monotonic() - started)
+    if ignored_variables and (all_passed or left_running):
+        say("\nThe demo ignored your settings. Unset them first, or these commands could\nreach another cluster:")
+        say(f"  unset {shlex.join(ignored_variables)}")
     if as_json:
         running_cluster = cluster if left_running else None
         retained_directory = directory if left_running or not all_passed else None
         click.echo(json.dumps(_json_summary(step_results, all_passed, running_cluster, retained_directory)))
     return all_passed
+
+
+def remove_user_settings(environ: MutableMapping[str, str]) -> list[str]:
+    """Removes the variables that the demo's nodes and commands would inherit, and returns their names."""
+    names = sorted(name for name in environ if name.startswith("LASTGOOD_"))
+    for name in names:
+        del environ[name]
+    return names
 
 
 async def _run_steps(

@@ -27,11 +27,13 @@ def scratch(tmp_path, monkeypatch):
         LocalCluster(folder).stop(grace_s=5)
 
 
-def test_demo_accepts_any_input_file_and_reports_its_checks_as_json(scratch):
+def test_demo_accepts_any_input_file_ignores_settings_and_reports_its_checks_as_json(scratch):
     given = scratch / "save.bin"
     given.write_bytes(random.Random(1).randbytes(1_234_567))
     call = [*DEMO, "--input", str(given), "--json", "--keep"]
-    done = subprocess.run(call, capture_output=True, text=True, timeout=400, check=False)
+    # The demo would fail if its commands or its nodes inherited these settings.
+    settings = {"LASTGOOD_CACERT": str(scratch / "missing.pem"), "LASTGOOD_TLS_CERT": str(scratch / "missing.pem")}
+    done = subprocess.run(call, capture_output=True, text=True, timeout=400, check=False, env=os.environ | settings)
     assert done.returncode == 0, done.stdout + done.stderr
     document = json.loads(done.stdout)
     assert document["holds"] is True

@@ -9,6 +9,13 @@ import pytest
 from lastgood_server.chaos.demo.game import PRICE, Game
 from lastgood_server.chaos.demo.stage import DemoStage, StepResult
 from lastgood_server.chaos.demo.steps import PAGE, ROUNDS, corrupting_writes
+from lastgood_server.chaos.demo.story import remove_user_settings
+
+
+def test_settings_of_clients_and_nodes_are_removed():
+    environ = {"PATH": "/bin", "LASTGOOD_TOKEN_FILE": "admin.token", "LASTGOOD_LEVEL_MAX": "3"}
+    assert remove_user_settings(environ) == ["LASTGOOD_LEVEL_MAX", "LASTGOOD_TOKEN_FILE"]
+    assert environ == {"PATH": "/bin"}
 
 
 def test_game_is_deterministic_and_only_v3_creates_debts():
