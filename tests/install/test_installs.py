@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import re
+import shlex
+import shutil
 import tarfile
 import zipfile
 from collections.abc import Callable
@@ -43,6 +46,26 @@ def test_installed_server_passes_the_demo(
     made.install(f"lastgood[server] @ git+file://localhost{clone}", *(pins if versions == "pinned" else []))
     shown = made.run(made.lastgood, "demo", env={**made.environ(), "TMPDIR": str(tmp_path)})
     assert "\nevery check held" in shown.stdout
+
+
+@pytest.mark.slow
+def test_production_installation_has_the_tested_versions(
+    venv: Callable[..., Venv], clone: Path, tmp_path: Path
+) -> None:
+    """Runs the manual's commands that build and install the wheels."""
+    made = venv("production")
+    manual = (clone / "docs/install.md").read_text(encoding="utf-8").replace("/path/to/clone", str(clone))
+    commands = re.findall(
+        r"^(?:/opt/lastgood/bin/)?(?:pip|cp) (.*)", manual.replace("wheels", f"{tmp_path}/wheels"), re.M
+    )
+    build, copy, install = map(shlex.split, commands)
+    made.pip(*build)
+    shutil.copy(*copy)
+    made.pip(*install, "--no-compile")
+    script = "from importlib.metadata import distributions\nfor d in distributions(): print(f'{d.name}=={d.version}')"
+    installed = made.run(made.python, "-c", script).stdout.lower().replace("_", "-").split()
+    pinned = (clone / "constraints.txt").read_text().lower().replace("_", "-").split()
+    assert [package.partition("==")[0] for package in installed if package not in pinned] == ["lastgood"]
 
 
 @pytest.mark.slow

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from http.client import HTTPException
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
+from urllib.parse import urlsplit
 
 import pytest
 
@@ -23,12 +24,24 @@ from tests.system.users import listens
 MANUAL = Path(__file__).parents[2] / "docs/operations.md"
 
 
+def configuration_from_manual(urls: Sequence[str], port: int, certificates: Path | None) -> str:
+    """Adapts the manual's configuration to these nodes. Without a directory of certificates, it omits TLS."""
+    (text,) = re.findall(r"```nginx\n(.*?)```", MANUAL.read_text(encoding="utf-8"), re.DOTALL)
+    options = "" if certificates else " max_fails=0"  # the plain nodes are meddlers, which break connections on purpose
+    servers = "".join(f"server {urlsplit(url).netloc}{options};\n" for url in urls)
+    text, count = re.subn(r"( *server 10\.0\.0\.\d:7801;\n)+", servers, text)
+    assert count == 1 and "listen 443 " in text
+    text = text.replace("listen 443 ", f"listen {HOST}:{port} ").replace("lastgood.example", "localhost")
+    if certificates:
+        return text.replace("/etc/nginx/lastgood", str(certificates))
+    return re.sub(r" *(proxy_)?ssl_.*\n| ssl(?=;)", "", text).replace("https://", "http://")
+
+
 @contextmanager
-def nginx(urls: Sequence[str], folder: Path) -> Iterator[str]:
+def nginx(urls: Sequence[str], folder: Path, certificates: Path | None = None) -> Iterator[str]:
     """Yields the URL of an NGINX before these nodes. `folder/log` has a line for each request."""
     if NGINX is None:
         pytest.skip("nginx is not installed (Debian: apt-get install nginx-light)")
-    (location,) = re.findall(r"```nginx\n(location .*?)```", MANUAL.read_text(encoding="utf-8"), re.DOTALL)
     (port,) = free_ports(1)  # not one that the kernel may give to somebody else meanwhile
     (folder / "nginx.conf").write_text(
         f"""daemon off; master_process off; pid {folder}/pid; error_log stderr;
@@ -37,15 +50,14 @@ def nginx(urls: Sequence[str], folder: Path) -> Iterator[str]:
             log_format brief escape=none "$request_method $uri $status $sent_http_etag"; access_log {folder}/log brief;
             gzip_min_length 1;  # the states of tests are short
             {"".join(f"{kind}_temp_path {folder}/{kind};" for kind in TEMPORARY)}
-            upstream lastgood {{ {"".join(f"server {url.removeprefix('http://')} max_fails=0;" for url in urls)} }}
-            server {{ listen {HOST}:{port}; {location} }}
+            {configuration_from_manual(urls, port, certificates)}
         }}"""
     )
     with subprocess.Popen([NGINX, "-p", folder, "-c", folder / "nginx.conf", "-e", "stderr"]) as process:
         try:
             while not listens(port):
                 assert process.poll() is None
-            yield f"http://{HOST}:{port}"
+            yield f"{'https' if certificates else 'http'}://{HOST}:{port}"
         finally:
             process.terminate()
 

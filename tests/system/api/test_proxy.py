@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import shutil
+import ssl
 import time
+import urllib.error
+import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -10,8 +14,11 @@ import msgspec
 import pytest
 
 import lastgood
-from tests.system.contract_client import Client
+from lastgood_server.tools import certs
+from lastgood_server.tools.local_config import HOST
+from tests.system.contract_client import PATIENCE_S, Client
 from tests.system.proxies import nginx
+from tests.waiting import until
 
 pytestmark = pytest.mark.cluster
 
@@ -41,3 +48,62 @@ def test_large_bodies_and_websockets_pass_through_the_proxy(proxy: str, tmp_path
 def test_long_poll_returns_before_the_proxy_times_out(proxy: str) -> None:
     answer = Client({"n1": proxy}, timeout_s=120).ask("GET", "/v1/events?space=nobody&wait=5m")
     assert (answer.status, answer.body) == (200, [])
+
+
+@pytest.fixture
+def certificates(tmp_path: Path) -> Path:
+    """A directory with the proxy's certificate. Its CA is in both `ca.pem` and `clients-ca.pem`."""
+    directory = tmp_path / "certificates"
+    certs.create_certificates(directory, {"proxy": [HOST]}, now=certs.utc_now())
+    shutil.copy(directory / "ca.pem", directory / "clients-ca.pem")
+    return directory
+
+
+def https_status(url: str, cafile: Path, token: str, timeout_s: float, body: bytes | None = None) -> int | None:
+    """Sends a GET, or a PUT with `body`. Returns None if no response arrives."""
+    headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}
+    request = urllib.request.Request(url, body, headers, method="PUT" if body else "GET")
+    context = ssl.create_default_context(cafile=cafile)
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=context))
+    try:
+        with opener.open(request, timeout=timeout_s) as response:
+            return response.status
+    except urllib.error.HTTPError as error:
+        with error:
+            return error.code
+    except TimeoutError:
+        return None
+
+
+@pytest.mark.slow
+def test_tls_configuration_verifies_the_nodes_and_tolerates_a_frozen_follower(started, certificates, tmp_path) -> None:
+    cluster = started(nodes=3, secure=True)
+    trust = cluster.trust()
+    cafile = certificates / "clients-ca.pem"
+    with nginx(cluster.endpoints, tmp_path, certificates) as proxy:  # does not trust the cluster's CA yet
+        assert https_status(f"{proxy}/v1/spaces", cafile, trust.token, PATIENCE_S) in (502, 504)
+    shutil.copy(trust.cafile, certificates / "ca.pem")
+
+    def earn(state: dict) -> None:
+        state["gold"] += 1
+
+    def play(proxy: str) -> None:
+        """Uses new connections, which NGINX distributes over the nodes."""
+        url = f"{proxy}/v1/spaces/http/state?create=true"
+        for _ in range(6):
+            until(lambda: https_status(url, cafile, trust.token, 10, b"{}") == 200, "no put succeeded", timeout_s=120)
+            with lastgood.sync.connect(proxy, cafile=str(cafile), token=trust.token, timeout_s=120) as store:
+                store.space("sdk", create=True).change(earn, default={"gold": 0})
+
+    with nginx(cluster.endpoints, tmp_path, certificates) as proxy:
+        play(proxy)
+        leader = until(cluster.leader, "no leader")
+        follower = next(node_id for node_id in cluster.ids if node_id != leader)
+        cluster.pause(follower)
+        try:
+            play(proxy)
+        finally:
+            cluster.resume(follower)
+    with lastgood.sync.connect(cluster.endpoints, cafile=trust.cafile, token=trust.token) as store:
+        assert store.space("sdk").load() == {"gold": 12}
+    assert "GET /v1/stream 101" in (tmp_path / "log").read_text()
