@@ -17,7 +17,7 @@ from lastgood.answers import SaveResult, StatesSaved
 from lastgood.errors import from_problem
 from lastgood.requests import StateSave
 from lastgood_server.tools.cli.client import Client, Failure, client_options, to_failure
-from lastgood_server.tools.cli.output import escape_controls, warn
+from lastgood_server.tools.cli.output import escape_controls, print_to_stderr, warn
 from lastgood_server.tools.documents import BadDocument, Document, Layout, read_documents
 
 BATCH_DOCUMENTS_MAX: Final = 500
@@ -187,10 +187,10 @@ def _warn_of_json_in_strings(documents: Iterator[Document]) -> Iterator[Document
     """Passes the documents on, and warns of the first whose state is a string with a JSON object or array in it."""
     for document in documents:
         if _is_json_in_string(document.state):
-            warn(
-                f"line {document.line}: --value selects a string that contains JSON. It is stored as a string, which "
-                "has no fields. To store the JSON itself, decode it first, for example with `fromjson` in jq, and "
-                "import it with --replace."
+            print_to_stderr(
+                f"warning: line {document.line}: --value selects a string that contains JSON. It is stored as a "
+                "string, which has no fields. To store the JSON itself, decode it first, for example with `fromjson` "
+                "in jq, and import it with --replace."
             )
             yield document
             break

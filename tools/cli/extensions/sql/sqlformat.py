@@ -14,7 +14,7 @@ import apsw
 import apsw.unicode
 import msgspec
 
-from lastgood_server.tools.cli.output import escape_controls, escape_json_for_stdout, warn
+from lastgood_server.tools.cli.output import escape_controls, escape_json_for_stdout, print_to_stderr
 
 Row = tuple[Any, ...]
 
@@ -120,7 +120,7 @@ class Style:
             return [f"'{cell}" if _looks_like_formula(cell) else cell for cell in cells]
         if not self._has_warned_of_formula and (formula := next(filter(_looks_like_formula, cells), None)):
             self._has_warned_of_formula = True
-            warn(f"a spreadsheet would evaluate the cell {formula[:40]!r}; --escape-formulas makes such cells text")
+            print_to_stderr(f"warning: a spreadsheet would evaluate {formula[:40]!r}; --escape-formulas prevents that")
         return cells
 
     def _format_jsonl(self, columns: Sequence[str], rows: Iterator[Row]) -> Iterator[str]:
