@@ -87,6 +87,8 @@ def test_row_with_one_field_of_a_state_is_imported_only_with_an_explicit_key():
     with pytest.raises(BadDocument, match="line 1: this row is partial"):
         read(row, key=None)
     assert read(row, key="space", value="state") == [(1, "u:a", b'{"language":"en"}')]
+    with pytest.raises(BadDocument, match="would replace the whole state of 'a'"):
+        list(read_documents(io.BytesIO(row), Layout("space", "state")))
 
 
 def test_key_and_value_are_paths_unless_a_field_has_that_name():
