@@ -22,7 +22,7 @@ BYTES_MAX: Final = 64 << 20  # the encoded size of all remembered objects
 # A sweep is due once this many bytes have been added, so that its cost is small compared with that of encoding them.
 SWEEP_BYTES_MIN: Final = 16 << 10
 SWEEP_BYTES_PER_OBJECT: Final = 256
-ENTRY_BYTES: Final = 512  # added to the size of each object
+ENTRY_BYTES: Final = 256  # added to the size of each object
 # Python shares such values between unrelated parts of a program, so their identity says nothing about their origin.
 _SHARED_TYPES: Final = frozenset({type(None), bool, int, float, str, bytes, tuple, frozenset})
 
@@ -37,43 +37,31 @@ def current_caller() -> Caller:
     return weakref.ref(task or threading.current_thread())
 
 
-def _reference_count(entry: tuple[object, ...]) -> int:
-    return getrefcount(entry[0])
-
-
-_UNUSED_REFERENCE_COUNT: Final = _reference_count(([],))  # that of an object which only its entry references
-
-
 class _RecentObjects:
     """The objects that were loaded or saved most recently, each with the last handle that did so."""
 
+    __slots__ = ("bytes_until_sweep", "entries")
+
     def __init__(self) -> None:
         self.entries: dict[int, _Entry] = {}  # by the object's ID, least recent first
-        self._bytes_until_sweep = SWEEP_BYTES_MIN
+        self.bytes_until_sweep = SWEEP_BYTES_MIN
 
-    def add(self, value: object, history: HandleHistory, event_number: int, size_bytes: int) -> None:
-        key = id(value)
-        self.entries.pop(key, None)
-        self.entries[key] = value, history, event_number, size_bytes
-        self._bytes_until_sweep -= size_bytes + ENTRY_BYTES
-        if self._bytes_until_sweep < 0:
-            self._sweep()
-
-    def _sweep(self) -> None:
+    def sweep(self) -> None:
+        entry: tuple[Any, ...] = ([],)
+        unused_reference_count = getrefcount(entry[0])  # that of an object which only its entry references
         kept_count = 0
         kept_bytes = 0
         for key, entry in reversed(self.entries.copy().items()):
-            _, _, _, size_bytes = entry
-            is_in_use = _reference_count(entry) > _UNUSED_REFERENCE_COUNT
-            if is_in_use and kept_count < OBJECTS_MAX and kept_bytes + size_bytes <= BYTES_MAX:
+            is_in_use = getrefcount(entry[0]) > unused_reference_count
+            if is_in_use and kept_count < OBJECTS_MAX and kept_bytes + entry[3] <= BYTES_MAX:
                 kept_count += 1
-                kept_bytes += size_bytes
+                kept_bytes += entry[3]
             else:
                 self.entries.pop(key, None)
-        self._bytes_until_sweep = SWEEP_BYTES_MIN + SWEEP_BYTES_PER_OBJECT * kept_count
+        self.bytes_until_sweep = SWEEP_BYTES_MIN + SWEEP_BYTES_PER_OBJECT * kept_count
 
 
-_recent_objects: Final = _RecentObjects()
+recent_objects: Final = _RecentObjects()
 
 
 class HandleHistory:
@@ -82,23 +70,30 @@ class HandleHistory:
     __slots__ = ("_event_number", "_last_caller", "_last_event_by_others")
 
     def __init__(self) -> None:
-        self._event_number = 0
         self._last_caller: Caller | None = None
+        self._event_number = 0
         self._last_event_by_others = 0  # the number of the last event that `_last_caller` did not cause
 
-    def record(self, value: object, size_bytes: int, caller: Caller, *, is_event: bool) -> None:
-        """Records a load or save of `value`, whose encoding has `size_bytes`."""
-        if is_event:
-            if caller is not self._last_caller:
-                self._last_caller = caller
+    def record(self, value: object, size_bytes: int, event_caller: Caller | None) -> None:
+        """Records a load or save of `value`, whose encoding has `size_bytes`. `event_caller` is None for no event."""
+        if event_caller is not None:
+            if event_caller is not self._last_caller:
+                self._last_caller = event_caller
                 self._last_event_by_others = self._event_number
             self._event_number += 1
-        if type(value) not in _SHARED_TYPES:
-            _recent_objects.add(value, self, self._event_number, size_bytes)
+        if type(value) in _SHARED_TYPES:
+            return
+        table = recent_objects
+        key = id(value)
+        table.entries.pop(key, None)
+        if table.bytes_until_sweep < 0:
+            table.sweep()
+        table.entries[key] = value, self, self._event_number, size_bytes
+        table.bytes_until_sweep -= size_bytes + ENTRY_BYTES
 
     def is_outdated(self, value: object, caller: Caller) -> bool:
         """Returns whether saving `value` would discard what another caller has saved or loaded since."""
-        entry = _recent_objects.entries.get(id(value))
+        entry = recent_objects.entries.get(id(value))
         if entry is None:
             return False
         _, history, event_number, _ = entry

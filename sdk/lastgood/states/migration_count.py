@@ -11,6 +11,7 @@ from lastgood.memento.anything import GENERIC_DECODERS
 from lastgood.memento.frame import Memento
 
 MIGRATION_COUNT_FIELD: Final = "migrations_applied"
+_ENCODED_FIELD: Final = MIGRATION_COUNT_FIELD.encode()
 ROLLBACK_WARNING: Final = "Warning: this rollback crosses a migration"
 CROSSING_ADVICE: Final = (
     f"{MIGRATION_COUNT_FIELD} differs between the moments. Restored values are migrated only if a repair also sets "
@@ -31,7 +32,9 @@ def migration_count_of(state: Any) -> Any:
 
 def decode_migration_count(memento: object) -> Any:
     """Like `migration_count_of` for an encoded state. The other fields are not decoded if that can be avoided."""
-    if not isinstance(memento, Memento) or memento.kind not in GENERIC_DECODERS or not _mentions_field(memento):
+    if not isinstance(memento, Memento) or memento.kind not in GENERIC_DECODERS:
+        return None
+    if not mentions_migration_count(memento):
         return None
     decode = GENERIC_DECODERS[memento.kind]
     with suppress(msgspec.ValidationError):  # the state is not a map, or has keys that are not strings
@@ -39,15 +42,17 @@ def decode_migration_count(memento: object) -> Any:
     return migration_count_of(decode(memento.payload))
 
 
-def has_migration_count(state: Any, memento: Memento) -> bool:
-    """Returns whether the encoding of `state` has the field. A codec may omit an attribute."""
+def has_migration_count(state: Any, packed: Memento | bytes) -> bool:
+    """Returns whether `packed`, the encoding of `state`, has the field. A codec may omit an attribute."""
     if migration_count_of(state) is not None:
-        return _mentions_field(memento)
-    return decode_migration_count(memento) is not None
+        return mentions_migration_count(packed)
+    return decode_migration_count(packed) is not None
 
 
-def _mentions_field(memento: Memento) -> bool:
-    return MIGRATION_COUNT_FIELD.encode() in bytes(memento.payload)
+def mentions_migration_count(packed: Memento | bytes) -> bool:
+    """Returns whether the field's name occurs in an encoded state. It is usually the last field."""
+    content = packed if isinstance(packed, bytes) else bytes(packed.payload)
+    return content.rfind(_ENCODED_FIELD) >= 0
 
 
 def migration_counts_differ(first: Any, *others: Any) -> bool:

@@ -158,8 +158,9 @@ async def test_new_objects_and_shared_constants_never_conflict(room: lastgood.Sp
     assert await room.load() == 1
 
 
-async def test_dropped_objects_are_released(room: lastgood.Space, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(shared_handles, "_recent_objects", shared_handles._RecentObjects())
+async def test_dropped_objects_are_released(room: lastgood.Space) -> None:
+    shared_handles.recent_objects.entries.clear()
+    shared_handles.recent_objects.sweep()
     await room.save(Guild(0, "x" * 50_000))
     kept = await room.load(Guild)
     dropped = [weakref.ref(await room.load(Guild)) for _ in range(20)]
@@ -170,17 +171,17 @@ async def test_dropped_objects_are_released(room: lastgood.Space, monkeypatch: p
 
 
 @pytest.mark.parametrize(
-    ("size_bytes", "remembered_max"), [(10, 2 * shared_handles.OBJECTS_MAX), (1 << 20, 64)], ids=["count", "bytes"]
+    ("size_bytes", "remembered_max"), [(10, 3 * shared_handles.OBJECTS_MAX), (1 << 20, 65)], ids=["count", "bytes"]
 )
 def test_oldest_objects_are_forgotten_at_the_limits(
     size_bytes: int, remembered_max: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     table = shared_handles._RecentObjects()
-    monkeypatch.setattr(shared_handles, "_recent_objects", table)
+    monkeypatch.setattr(shared_handles, "recent_objects", table)
     history = shared_handles.HandleHistory()
     states = [{} for _ in range(2 * remembered_max)]
     for state in states:
-        history.record(state, size_bytes, shared_handles.current_caller(), is_event=True)
+        history.record(state, size_bytes, shared_handles.current_caller())
         assert len(table.entries) <= remembered_max
     other_caller = weakref.ref(Guild)
     assert history.is_outdated(states[-2], other_caller) and not history.is_outdated(states[0], other_caller)
