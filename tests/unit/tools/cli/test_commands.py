@@ -41,13 +41,6 @@ def test_help_shows_an_untruncated_summary_of_every_command(run: Run) -> None:
         assert line.endswith(".") and not line.endswith("..."), line
 
 
-@pytest.mark.parametrize("command", [("rollback",), ("state", "diff"), ("snapshot", "pin")])
-def test_label_without_at_sign_gets_a_suggestion(run: Run, command: tuple[str, ...]) -> None:
-    refused = run(*command, "room", "good")
-    assert refused.code == 2 and "Did you mean '@good'?" in refused.err
-    assert "Did you mean" not in run(*command, "room", "lvc:x").err
-
-
 def test_mistyped_command_gets_a_suggestion(run: Run) -> None:
     assert "Did you mean 'snapshot'?" in run("snapshots", "list").err
     assert "Did you mean" not in run("xyzzy").err

@@ -48,7 +48,7 @@ def test_refused_request_exits_with_1(run: Run, process: Run) -> None:
         ("space", "create", "a", "--page-size", "5000"),
         ("rollback", "room"),
         ("rollback", "room", "@a", "--lvc", "3"),
-        ("rollback", "room", "label-without-at"),
+        ("rollback", "room", "25:61"),
         ("rollback", "room", "--where", "gold < 0", "--where", "level > 5"),
         ("rollback", "room", "@a", "--only", "gold", "--only", "gems"),
         ("rollback", "room", "@a", "--by", "ann", "--by", "bob"),
