@@ -176,11 +176,16 @@ def _is_encodable(text: str) -> bool:
     return True
 
 
-def find_difference(saved_root: Any, loaded_root: Any, name: str) -> tuple[str, str] | None:
-    """Returns the path and a description of the first difference between a saved and a loaded state, if any."""
+def find_difference(saved_root: Any, loaded_root: Any, name: str, *, is_exact: bool = True) -> tuple[str, str] | None:
+    """Returns the path and a description of the first difference between a saved and a loaded state, if any.
+
+    Unless `is_exact` is set, equal values may differ in type, as an enum and its string do.
+    """
     pending = [(name, saved_root, loaded_root)]
     while pending:
         path, saved, loaded = pending.pop()
+        if not is_exact and saved == loaded:
+            continue
         description = _describe_difference(saved, loaded)
         if description is not None:
             return path, description

@@ -53,7 +53,7 @@ def dump_model(model: Any) -> Any:
 
 def check_same_state(saved: Any, loaded: Any, name: str) -> None:
     """Raises Unsavable with the path of a difference. Private attributes and excluded fields do not count."""
-    if saved != loaded and (difference := find_difference(saved, loaded, name)) is not None:
+    if (difference := find_difference(saved, loaded, name, is_exact=False)) is not None:
         path, message = difference
         raise Unsavable(f"{path}: {message}", path=path)
 

@@ -76,6 +76,18 @@ class Profile(BaseModel, strict=True):
         return len(self.tags)
 
 
+def test_excluded_field_does_not_make_an_enum_differ_from_its_value():
+    class Team(enum.StrEnum):
+        RED = "red"
+
+    class Member(BaseModel):
+        model_config = ConfigDict(use_enum_values=True)
+        team: Team = Team.RED
+        cache: Any = Field(default=None, exclude=True)
+
+    assert unpack_anything(pack_anything(Member(cache=object()))) == {"team": "red"}
+
+
 def test_model_is_loaded_with_its_values_and_is_readable_without_its_class():
     values = {"userId": UUID(int=1), "joined": datetime(2026, 1, 1, tzinfo=UTC), "credit": Decimal("1.50")}
     values |= {"tags": {"new"}, "photo": b"\xff"}
