@@ -43,8 +43,14 @@ def decode_migration_count(memento: object) -> Any:
 
 
 def has_migration_count(state: Any, packed: Memento | bytes) -> bool:
-    """Returns whether `packed`, the encoding of `state`, has the field. A codec may omit an attribute."""
-    if migration_count_of(state) is not None:
+    """Returns whether `packed`, the encoding of `state`, has the field. A codec may omit an attribute.
+
+    In an object, 0 counts as missing, because it is usually the default of the class.
+    """
+    count = migration_count_of(state)
+    if count == 0 and not isinstance(state, dict):
+        return False
+    if count is not None:
         return mentions_migration_count(packed)
     return decode_migration_count(packed) is not None
 
