@@ -111,9 +111,10 @@ def test_go_module_runs_the_manual(cluster, tmp_path, monkeypatch):
         monkeypatch.setenv(name, os.fspath(value))
     Path("main.go").write_text(f"""package main
     import ("context"; "errors"; "os"; "lastgood")
-    {examples("go")}
+    {examples("go").replace(MANUAL_URL, url)}
     func main() {{
         if err := closeEmpty(context.Background(), &lastgood.Client{{Nodes: os.Args[1:]}}); err != nil {{ panic(err) }}
+        if err := addCoin(context.Background()); err != nil {{ panic(err) }}
     }}""")
     run("go", "mod", "init", "example.com/game")
     run_from_manual("go mod edit")
@@ -122,7 +123,7 @@ def test_go_module_runs_the_manual(cluster, tmp_path, monkeypatch):
     run_from_manual("go mod vendor")
     shutil.rmtree("../checkout")
     run("go", "run", ".", url)
-    assert states(url) == {"room-busy": {"players": ["ann"]}}
+    assert states(url) == {"room-17": {"gold": 1}, "room-busy": {"players": ["ann"]}}
 
 
 @contextmanager

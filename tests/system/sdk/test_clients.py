@@ -337,6 +337,14 @@ def test_load_waits_for_the_rollback_of_a_guard_whose_abort_failed(do, meddler):
     assert do("guard earn fail load earn") == ["guarded", "2", "failed", "1", "2"]
 
 
+@clients(*TODAY)
+def test_failed_confirmation_reports_the_rollback(do, room):
+    assert do("guard earn") == ["guarded", "2"]
+    (update,) = room.api.good("GET", f"{room.path}/updates")
+    room.api.good("POST", f"/v1/updates/{update['id']}/abort")
+    assert "conflict: the guard has rolled the room back" in do("end")[0]
+
+
 @clients(*GO_SINCE_0_6)
 def test_guard_rolls_back_if_its_context_ends_or_its_block_panics(do, meddler, room):
     for words, told in [("cancel fail", "failed"), ("cancel end", "canceled"), ("panic", "panicked")]:
