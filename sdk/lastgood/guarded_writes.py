@@ -1,22 +1,25 @@
 """Keeps the calls that need no handle from writing after the rollback of one of this process's guards.
 
 The nodes reject a handle's writes by their epoch. A call by name therefore reads the epoch, confirms that the update is
-still open, and sends that epoch with its write. Creating or restoring a space takes no epoch, so the call checks the
-update before and afterwards, and deletes the space again if the rollback came first.
+still open, and sends that epoch with its write. Creating or restoring a space takes no epoch, so it names the update.
 """
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from datetime import datetime
+from typing import TypeVar
 
-from lastgood.answers import SpaceInfo, Update
+from msgspec.structs import replace
+
+from lastgood.answers import SpaceInfo
 from lastgood.connection.calls import none_if_not_found
-from lastgood.errors import Refused
+from lastgood.errors import BadRequest, PreconditionFailed
 from lastgood.protocols import Client
-from lastgood.requests import DeleteSpace, RestoreSpace
-from lastgood.updates import OpenGuard, failed_block_error
+from lastgood.requests import PutSpace, RestoreSpace
+from lastgood.updates import OpenGuard
+
+Creation = TypeVar("Creation", PutSpace, RestoreSpace)
 
 
 async def read_guarded_version(store: Client, guard: OpenGuard, name: str) -> SpaceInfo | None:
@@ -27,32 +30,13 @@ async def read_guarded_version(store: Client, guard: OpenGuard, name: str) -> Sp
 
 
 async def create_guarded(
-    store: Client, guard: OpenGuard, create: Callable[[], Awaitable[SpaceInfo]], *, is_fork: bool = False
+    guard: OpenGuard | None, send: Callable[[Creation], Awaitable[SpaceInfo]], request: Creation
 ) -> SpaceInfo:
-    """Calls `create`, which may return an existing space. The caller has checked the guard. Raises StaleEpoch."""
-    info = await create()
-    if (update := await guard.rolled_back_update()) is None:
-        return info
-    # The rollback may have restored an older space of this name, and another client may have filled a new one.
-    if _is_created_after(info, update) and (is_fork or not info.size):
-        await _delete_if_unchanged(store, info)
-    raise failed_block_error(update)
-
-
-async def restore_guarded(store: Client, guard: OpenGuard, request: RestoreSpace) -> SpaceInfo:
-    """Restores a deleted space. Raises StaleEpoch."""
+    """Sends a request that creates or restores a space. Raises StaleEpoch if the guard has rolled back."""
+    if guard is None:
+        return await send(request)
     await guard.check()
-    info: SpaceInfo = await store.ask(request)
-    if (update := await guard.rolled_back_update()) is None:
-        return info
-    await _delete_if_unchanged(store, info)
-    raise failed_block_error(update)
-
-
-def _is_created_after(info: SpaceInfo, update: Update) -> bool:
-    return update.ended is not None and datetime.fromisoformat(info.created) >= datetime.fromisoformat(update.ended)
-
-
-async def _delete_if_unchanged(store: Client, info: SpaceInfo) -> None:
-    with suppress(Refused):  # the rollback came later and has dealt with the space, or another client has written to it
-        await store.ask(DeleteSpace(space=info.name, if_match=f'"{info.uid}-{info.epoch}-{info.lvc}"'))
+    with suppress(PreconditionFailed, BadRequest):  # nodes of release 0.8.0 do not accept `during_update`
+        return await send(replace(request, during_update=guard.window.known.label))
+    await guard.check()
+    return await send(request)  # the update may have been confirmed, or belong to another cluster

@@ -89,7 +89,7 @@ class RandomLog:
             6: [self.delete_if_match, self.save_unchanged, self.open_random_session, self.write_in_random_session],
             7: [self.write_jointly, self.write_jointly],
             8: [self.put, self.put, self.delete_and_put],
-            9: [self.temporary_snapshots, self.choose_baseline],
+            9: [self.temporary_snapshots, self.choose_baseline, self.add_during_update],
         }  # fmt: skip
 
     def fill(self, entries: int) -> Replay:
@@ -507,6 +507,10 @@ class RandomLog:
     def temporary_snapshots(self) -> ops.LogOperation:
         label, ttl_ms = self.maybe(ops.BACKUP_LABEL), self.rng.choice((500, 5_000, 86_400_000))
         return ops.TakeSnapshotsOp(**self.spaces(), ident=self.ident(), label=label, kind="temporary", ttl_ms=ttl_ms)
+
+    def add_during_update(self) -> ops.LogOperation:
+        operation_type = self.rng.choice((ops.GuardedCreateOp, ops.GuardedRestoreOp))
+        return operation_type(self.name(), self.ident(), during_update=self.rng.choice(LABELS))
 
     def choose_baseline(self) -> ops.LogOperation:
         return ops.SetPolicyOp(self.name(), self.settings() | {"baseline": self.rng.randrange(2)}, self.caller())

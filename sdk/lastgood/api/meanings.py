@@ -25,6 +25,10 @@ COMMON_DESCRIPTIONS: Final = {
     "dirty_pages_min": "Minimum number of dirty pages for `dirty_ratio` to trigger a snapshot.",
     "dirty_ratio": "Take a new baseline snapshot when this fraction of pages is dirty.",
     "done_bytes": "Bytes received and verified.",
+    "during_update": (
+        "Refuse with `precondition_failed` to add the space unless an open update with this label covers its name, so "
+        "that the update's rollback removes it. Ignored below feature level 9."
+    ),
     "epoch": "Epoch of the space, which increases with each rollback.",
     "from_lvc": "Version before the rollback.",
     "holder": "The process that keeps the update open; null if only the deadline ends it.",

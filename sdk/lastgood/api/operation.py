@@ -255,7 +255,7 @@ class Operation:
             "not_found": "{space}" in self.path,
             "idempotency_conflict": "idempotency_key" in self.http_fields and not self.changing,
             "stale_epoch": "epoch" in self.http_fields,
-            "precondition_failed": "if_match" in self.http_fields,
+            "precondition_failed": "if_match" in self.http_fields or "during_update" in self.http_fields,
             "precondition_required": "if_match" in self.http_fields and self.changing and self.body != "none",
             "range_not_satisfiable": "range" in self.http_fields,
             "unsupported_media_type": self.body != "none",

@@ -11,7 +11,7 @@ from uuid import uuid4
 import pytest
 
 import lastgood
-from lastgood.requests import GetUpdate
+from lastgood.requests import GetUpdate, PutSpace, RestoreSpace
 
 pytestmark = pytest.mark.cluster
 GOOD = {"list": "good"}
@@ -65,7 +65,7 @@ class Scene:
     async def save_through_a_new_handle(self):
         room = await self.store.space(self.name, create=True)
         await room.load()
-        await room.save(BAD)
+        await room.save(dict(BAD))
 
     async def write_after_resync(self):
         await self.room.resync()
@@ -85,9 +85,10 @@ WRITES = {
     "Store.change": lambda scene: scene.store.change([scene.name, scene.other_name], lambda both: worsen(both[0])),
     "Store.rollback": lambda scene: scene.store.rollback(scene.prefix, to="@bad"),
     "Store.rollback names": lambda scene: scene.store.rollback(names=[scene.name], to="@bad"),
+    "Store.rollback where": lambda scene: scene.store.rollback(scene.prefix, to="@bad", where='list == "good"'),
     "Store.repair": lambda scene: scene.store.repair(scene.new_name, lambda _: BAD, names=[scene.name], since="lvc:1"),
     "Store.undo_repair": lambda scene: scene.store.undo_repair(scene.repaired),
-    "Space.save": lambda scene: scene.room.save(BAD),
+    "Space.save": lambda scene: scene.room.save(dict(BAD)),
     "Space.change": lambda scene: scene.room.change(worsen),
     "Space.write": lambda scene: scene.room.write(0, b"bad"),
     "Space.tx": lambda scene: scene.room.tx(size=0),
@@ -100,7 +101,7 @@ WRITES = {
     "Space.resync": Scene.write_after_resync,
 }
 # The nodes refuse or postpone these while the update is open.
-ONLY_AFTERWARDS = ("Store.rollback", "Store.repair", "Store.undo_repair", "Space.rollback")
+ONLY_AFTERWARDS = ("Store.repair", "Store.undo_repair", "Space.rollback")
 # These change no space's content or existence. A release opens an update of its own.
 OTHER_METHODS = """
     add_member ask browse changed changed_fields close cluster deleted_spaces events fleet get guard history home
@@ -160,6 +161,7 @@ async def test_rollback_before_any_request_of_a_call_leaves_no_write(store, new_
     """The last round has no rollback, and shows that the call works within an open guard."""
     write = WRITES[name]
     call = store.stream.call
+    is_refused_in_guard = name.startswith("Store.rollback")
 
     async def run(rollback_position):
         scene = await new_scene(*write.__code__.co_names)
@@ -186,7 +188,9 @@ async def test_rollback_before_any_request_of_a_call_leaves_no_write(store, new_
                         await write(scene)
                     except (lastgood.StaleEpoch, lastgood.ImportFailed):
                         assert aborts
-        assert (await scene.states() == before) == bool(aborts), rollback_position
+                    except lastgood.UpdateInProgress:
+                        assert is_refused_in_guard
+        assert (await scene.states() == before) == (bool(aborts) or is_refused_in_guard), rollback_position
         return bool(aborts)
 
     position = 0
@@ -220,6 +224,79 @@ async def test_call_that_outlives_its_failed_block_is_refused(store, new_scene, 
         await writing
     assert await scene.states() == before
     assert await store.put(scene.name, BAD)
+
+
+@pytest.mark.parametrize("write", WRITES.values(), ids=WRITES)
+async def test_task_that_outlives_its_failed_block_cannot_write(store, new_scene, write):
+    scene = await new_scene(*write.__code__.co_names)
+    before = await scene.states()
+    block_ended = asyncio.Event()
+
+    async def write_later():
+        await block_ended.wait()
+        await write(scene)
+
+    with pytest.raises(ZeroDivisionError):
+        async with guard_of(scene):
+            await scene.room.save(dict(BAD))
+            writing = asyncio.create_task(write_later())
+            raise ZeroDivisionError
+    await scene.room.load()  # the handle can now write again
+    block_ended.set()
+    with pytest.raises((lastgood.StaleEpoch, lastgood.ImportFailed), match="its tasks can no longer write"):
+        await writing
+    assert await scene.states() == before
+
+
+async def test_other_tasks_can_write_after_a_guard(store, new_scene):
+    scene = await new_scene()
+    blocks_ended = asyncio.Event()
+
+    async def put_later(name):
+        await blocks_ended.wait()
+        return await store.put(name, GOOD)
+
+    async with guard_of(scene):
+        tasks = [asyncio.create_task(put_later(scene.name))]
+    with pytest.raises(ZeroDivisionError):
+        async with guard_of(scene):
+            tasks.append(asyncio.create_task(put_later(f"unguarded-{scene.name}")))
+            raise ZeroDivisionError
+    tasks.append(asyncio.create_task(put_later(scene.name)))
+    blocks_ended.set()
+    assert await asyncio.gather(*tasks) == [True] * 3
+
+
+async def test_guard_that_another_task_ends_does_not_block_the_entering_task(store, new_scene):
+    scene = await new_scene()
+    guard = await guard_of(scene).__aenter__()
+    await asyncio.create_task(guard.__aexit__(ZeroDivisionError, ZeroDivisionError(), None))
+    assert guard.state == "aborted"
+    assert await store.put(scene.name, BAD)
+
+
+@pytest.mark.parametrize(("request_type", "name"), [(PutSpace, "new_name"), (RestoreSpace, "old_name")])
+async def test_node_refuses_a_space_that_arrives_after_its_update(store, new_scene, request_type, name):
+    """The client may die after sending the request, so it could not remove the space itself."""
+    scene = await new_scene("old_name")
+    before = await scene.states()
+    request = {"space": getattr(scene, name), "during_update": "v2"}
+    await store.updates.abort(await store.updates.open(prefix=scene.prefix, label="v2", deadline_s=600))
+    with pytest.raises(lastgood.PreconditionFailed, match="no open update with the label 'v2'"):
+        await store.ask(request_type(**request))
+    next_update = await store.updates.open(prefix=scene.prefix, label="v3", deadline_s=600)
+    with pytest.raises(lastgood.PreconditionFailed):
+        await store.ask(request_type(**request))
+    await store.updates.confirm(next_update)
+    assert await scene.states() == before
+
+
+async def test_rollback_within_a_guard_can_change_other_spaces(store, new_scene):
+    scene = await new_scene("other_name")
+    await store.put(scene.other_name, BAD)
+    async with scene.room.guard("v2", 600, 60):
+        await store.rollback(scene.prefix, where='list == "bad"')
+    assert await scene.states() == {scene.name: GOOD, scene.other_name: GOOD}
 
 
 async def test_guard_of_names_covers_other_clients_and_no_other_spaces(running, store, new_scene):

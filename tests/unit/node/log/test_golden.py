@@ -33,6 +33,8 @@ from lastgood_server.node.log.commands import (
     DeleteUnchangedOp,
     ExtendUpdateOp,
     GrowUpdateOp,
+    GuardedCreateOp,
+    GuardedRestoreOp,
     InitCluster,
     JointTx,
     Key,
@@ -264,6 +266,16 @@ def test_conditional_delete_encoding_is_stable():
     operations = [DeleteUnchangedOp("a", WithCaller("ci"), 7, (5, 7, 12))]
     raw = encode_command(operations, stamp_ms=1, wall_ms=2)
     golden("command-unchanged.bin", raw)
+    assert decode_command(raw).operations == operations
+
+
+def test_guarded_creation_encoding_is_stable():
+    operations = [
+        GuardedCreateOp("a", WithCaller("ci"), 4096, 8, {"ring": 2}, "b", "1", "first", "v2"),
+        GuardedRestoreOp("a", WithCaller("ci"), 5, "v2"),
+    ]
+    raw = encode_command(operations, stamp_ms=1, wall_ms=2)
+    golden("command-guarded.bin", raw)
     assert decode_command(raw).operations == operations
 
 
