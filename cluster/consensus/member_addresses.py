@@ -74,6 +74,11 @@ class MemberAddressResolver:
     def other_members(self) -> list[Peer]:
         return list(self._peers.values())
 
+    @property
+    def advertised_url(self) -> str | None:
+        """This node's URL, or None if it is only derived from the listen address, which may be a wildcard."""
+        return self.own_addresses.http if self._config.advertised in self._config.peers else None
+
     def url_of(self, node_id: str) -> str | None:
         peer = self._peers.get(node_id)
         return None if peer is None else peer.http

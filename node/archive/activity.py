@@ -1,6 +1,7 @@
 """Counts the archived changes of the last day by author and interval, so that listing the authors reads no runs.
 
-The counts are only an overview. No rollback and no read of a state depends on them.
+Older counts are merged into one total for each interval and retained for a week, so their size does not depend on the
+number of authors. The counts are only an overview. No rollback and no read of a state depends on them.
 
 A *run* holds consecutive changes of one space (run.py). `metadata` is a table with one row of numbers for each
 change (node/archive/records.py).
@@ -8,6 +9,7 @@ change (node/archive/records.py).
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import Final
 
@@ -17,16 +19,25 @@ from lastgood_server.node.archive.database import Database
 from lastgood_server.node.archive.deltas import I64
 from lastgood_server.node.archive.records import AT_MS, AUTHOR, LVC, UID
 from lastgood_server.node.archive.run import NewestVersion, Run
-from lastgood_server.node.archive.step import ACTIVITY_INTERVAL_MS, ACTIVITY_ROWS_MAX, INTERVALS_PER_DAY, Activity
+from lastgood_server.node.archive.step import (
+    ACTIVITY_INTERVAL_MS,
+    ACTIVITY_ROWS_MAX,
+    INTERVALS_PER_DAY,
+    INTERVALS_PER_WEEK,
+    Activity,
+)
 
 TABLE: Final = """
 CREATE TABLE IF NOT EXISTS activity(interval INTEGER NOT NULL, author INTEGER NOT NULL, changes INTEGER NOT NULL,
     first_ms INTEGER NOT NULL, last_ms INTEGER NOT NULL, PRIMARY KEY(interval, author)) WITHOUT ROWID
 """
+TOTALS_TABLE: Final = (
+    "CREATE TABLE IF NOT EXISTS activity_total(interval INTEGER PRIMARY KEY, changes INTEGER NOT NULL)"
+)
 
 
 def count_runs(file: Database, runs: Iterable[Run]) -> None:
-    """Counts runs that are new to the file, and deletes the counts that precede them by more than a day."""
+    """Counts runs that are new to the file, and merges the counts that precede them by more than a day."""
     rows = [
         (summary.last_ms // ACTIVITY_INTERVAL_MS, author, summary.changes, summary.first_ms, summary.last_ms)
         for run in runs
@@ -40,13 +51,27 @@ def count_runs(file: Database, runs: Iterable[Run]) -> None:
         rows,
     )
     newest_interval = max(interval for interval, *_ in rows)
-    file.execute("DELETE FROM activity WHERE interval < ?", (newest_interval - INTERVALS_PER_DAY,))
+    day_start = newest_interval - INTERVALS_PER_DAY
+    file.execute(
+        "INSERT INTO activity_total SELECT interval, changes FROM activity WHERE interval < ? "
+        "ON CONFLICT(interval) DO UPDATE SET changes = changes + excluded.changes",
+        (day_start,),
+    )
+    file.execute("DELETE FROM activity WHERE interval < ?", (day_start,))
+    file.execute("DELETE FROM activity_total WHERE interval < ?", (newest_interval - INTERVALS_PER_WEEK,))
 
 
 def archived_counts(file: Database, since_ms: int) -> list[Activity]:
     """Returns the counts of the intervals that begin after `since_ms`, newest first."""
     query = "SELECT author, changes, first_ms, last_ms FROM activity WHERE interval > ? ORDER BY interval DESC LIMIT ?"
     return [*map(Activity._make, file.execute(query, (since_ms // ACTIVITY_INTERVAL_MS, ACTIVITY_ROWS_MAX)))]
+
+
+def archived_totals(file: Database) -> Counter[int]:
+    """Returns the number of changes in each retained interval."""
+    totals = Counter(dict(file.execute("SELECT interval, changes FROM activity_total")))
+    totals.update(dict(file.execute("SELECT interval, sum(changes) FROM activity GROUP BY interval")))
+    return totals
 
 
 def unarchived_counts(metadata: I64, newest: Mapping[int, NewestVersion]) -> list[Activity]:
