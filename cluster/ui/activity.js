@@ -15,15 +15,20 @@ import { ReversalDialog, UndoSpace } from "./undo.js";
 
 const INITIAL_ENTRIES = 50;
 const ENTRIES_MAX = 1000;
+const DELETED_REFRESH_MS = 60_000;
 const FILTERS = [["all", "Everything"], ["back", "Rollbacks"], ["trouble", "Faults"]];
 const STATE_LABELS = { open: "in progress", done: "done", back: "rolled back", trouble: "fault" };
 const RELEVANT_EVENTS = /^(route|update|rollback|spaces?|kv|member|node|leader)\./;
 
 const formatTimeOfDay = (at) => new Date(at).toLocaleTimeString("en-GB");
 
-/** Links to the first few spaces of an entry, each at its state before the entry. */
-const AffectedSpaces = ({ named: listedSpaces, spaces: spaceCount, state }) => spaceCount > 0 && html`<span>
-  ${listedSpaces[0]?.back && (state === "back" ? "replaced state: " : "previous state: ")}<${SpaceLinks} spaces=${listedSpaces} />
+/**
+ * Links to the first few spaces of an entry, each at its state before the entry. The only entries of the kind "node"
+ * that have spaces are purges, and purged spaces have no page.
+ */
+const AffectedSpaces = ({ kind, named: listedSpaces, spaces: spaceCount, state }) => spaceCount > 0 && html`<span>
+  ${listedSpaces[0]?.back && (state === "back" ? "replaced state: " : "previous state: ")}${kind === "node"
+    ? `${listedSpaces.map(({ space }) => space).join(", ")} ` : html`<${SpaceLinks} spaces=${listedSpaces} />`}
   ${spaceCount > listedSpaces.length
     && (listedSpaces.length ? `and ${formatCount(spaceCount - listedSpaces.length)} more` : pluralize(spaceCount, "space"))}</span>`;
 
@@ -42,10 +47,32 @@ async function restoreSpaces({ named: listedSpaces, began, at }) {
   return missingNames;
 }
 
+/** Returns the newest spaces that can be restored, or null if they are unknown. Only deletions in `entries` need them. */
+function useDeletedSpaces(entries) {
+  const hasDeletions = entries?.some(({ kind }) => kind === "deletion");
+  const load = (signal) => hasDeletions ? get(`v1/deleted?limit=${ENTRIES_MAX}&consistency=stale`, signal) : null;
+  // Every deletion, restore and purge changes the newest entry. Expiry does not, so the list is also polled.
+  const newestAt = entries?.[0]?.at;
+  const { value } = useLoad(async (signal) => ({ spaces: await load(signal), newestAt }), [hasDeletions, newestAt], DELETED_REFRESH_MS);
+  return value?.spaces ? value : null;
+}
+
+/** Returns false if `deleted`, from `useDeletedSpaces`, shows that none of the entry's spaces can be restored. */
+function mayBeRestorable({ named: listedSpaces, spaces: spaceCount, began, at }, deleted) {
+  if (!deleted || deleted.newestAt < at) return true;
+  const isListTruncated = deleted.spaces.length === ENTRIES_MAX && began <= deleted.spaces.at(-1).deleted;
+  const isOfEntry = ({ name, deleted: deletedAt }) => began <= deletedAt && deletedAt <= at
+    && (spaceCount > listedSpaces.length || listedSpaces.some(({ space }) => space === name));
+  return isListTruncated || deleted.spaces.some(isOfEntry);
+}
+
 /** Offers to restore deleted spaces. If the entry does not list all of them, it shows the command instead. */
-function RestoreButton({ entry }) {
+function RestoreButton({ entry, deleted }) {
   const [busy, problem, run] = useMutation();
   const [missingNames, setMissingNames] = useState(null);
+  if (!missingNames && !busy && !mayBeRestorable(entry, deleted)) {
+    return html`<div class="dim">Already restored or no longer retained</div>`;
+  }
   if (entry.spaces > entry.named.length) return html`<code>lastgood space restore</code>`;
   const restore = async () => setMissingNames(await run(() => restoreSpaces(entry)));
   const message = missingNames?.length ? `Already restored or no longer retained: ${missingNames.join(", ")}`
@@ -54,7 +81,7 @@ function RestoreButton({ entry }) {
     <${ErrorMessage} problem=${problem} /></div>`;
 }
 
-function EntryRow({ entry, now, reversals, onReverse }) {
+function EntryRow({ entry, deleted, now, reversals, onReverse }) {
   const durationMs = Date.parse(entry.at) - Date.parse(entry.began);
   const details = [
     formatAuthor(entry) && html`<span>by <b>${formatAuthor(entry)}</b></span>`,
@@ -76,7 +103,7 @@ function EntryRow({ entry, now, reversals, onReverse }) {
     </div>
     ${reversals.length > 0 && html`<div class="buttons">${reversals.map((reversal) => html`
       <${WriteButton} onClick=${() => onReverse(reversal)}>${reversal.label}<//>`)}</div>`}
-    ${entry.kind === "deletion" && html`<${RestoreButton} entry=${entry} />`}
+    ${entry.kind === "deletion" && html`<${RestoreButton} entry=${entry} deleted=${deleted} />`}
   </li>`;
 }
 
@@ -107,13 +134,15 @@ function reversalsOf(entry, entries) {
 }
 
 function HealthSummary({ cluster, openUpdateCount }) {
-  const { kind, text } = clusterHealth(cluster);
+  const { kind, text, outage } = clusterHealth(cluster);
   const offlineIds = cluster.nodes.filter((node) => node.reachable === false || node.state === "down").map((node) => node.id);
   const summary = kind === "good" ? `The cluster is healthy: ${text} respond${cluster.nodes.length === 1 ? "s" : ""}`
     : `Now: ${text}${offlineIds.length ? `, ${offlineIds.join(" and ")} can't be reached` : ""}`;
-  return html`<div class=${`now ${kind}`} role="status">
-    ${summary}${openUpdateCount ? `, ${pluralize(openUpdateCount, "update")} in progress` : ""}.
-    ${clusterWarnings(cluster).map((warning) => html`<p key=${warning}>${warning}</p>`)}</div>`;
+  const warnings = clusterWarnings(cluster);
+  // An outage is reported at the top of every page.
+  return (!outage || warnings.length > 0) && html`<div class=${`now ${kind}`} role="status">
+    ${!outage && `${summary}${openUpdateCount ? `, ${pluralize(openUpdateCount, "update")} in progress` : ""}.`}
+    ${warnings.map((warning) => html`<p key=${warning}>${warning}</p>`)}</div>`;
 }
 
 /** Uses stale reads, because the history is needed most when the cluster has no quorum. */
@@ -122,6 +151,7 @@ export function Activity({ cluster, isUnresponsive, openUpdateCount, show: filte
   const now = useNow(5000);
   const load = (signal) => get(`v1/history?limit=${limit}&consistency=stale`, signal);
   const { value: entries, problem, isStale, reload } = useLoad(load, [limit], 5000);
+  const deleted = useDeletedSpaces(entries);
   const [activeReversal, setActiveReversal] = useState(null);
   useEffect(() => subscribe((event) => (!event || RELEVANT_EVENTS.test(event.type)) && reload()), []);
   const visibleEntries = entries?.filter((entry) => filter === "all" || entry.state === filter) ?? [];
@@ -154,7 +184,7 @@ export function Activity({ cluster, isUnresponsive, openUpdateCount, show: filte
       : `No matching activity${mayHaveMore ? ` in the newest ${formatCount(entries.length)} entries` : ""}.`}</p>`}
     <ol class="stream">${datedEntries.flatMap(({ entry, heading }) => html`
       ${heading && html`<li class="day" key=${heading}><h2>${heading}</h2></li>`}
-      <${EntryRow} key=${`${entry.began}${entry.what}`} entry=${entry} now=${now}
+      <${EntryRow} key=${`${entry.began}${entry.what}`} entry=${entry} deleted=${deleted} now=${now}
         reversals=${reversalsOf(entry, entries)} onReverse=${setActiveReversal} />`)}</ol>
     ${mayHaveMore && (entries.length < ENTRIES_MAX
       ? html`<button type="button" onClick=${() => setLimit(Math.min(ENTRIES_MAX, 2 * limit))}>Earlier</button>`

@@ -102,7 +102,7 @@ export function ChangeSearch({ since = "", until = "", prefix = "", by = "", ent
     updateQuery({ since: from, until: to, prefix: form.prefix.trim() });
   };
   const renderInput = (name, value, label, attributes) => html`<label>${label} <input key=${`${name}${value}`} name=${name}
-    defaultValue=${value} size="11" autocomplete="off" spellcheck=${false} ...${attributes} /></label>`;
+    defaultValue=${value} size=${Math.max(11, value.length)} autocomplete="off" spellcheck=${false} ...${attributes} /></label>`;
   return html`<section class="changes-then" aria-label="Changes">
     <${ChangesChart} entries=${entries} programs=${programs.value} since=${since && toMsOrNow(since)}
       until=${since && toMsOrNow(until)} onSelect=${selectPeriod} />

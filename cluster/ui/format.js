@@ -90,7 +90,7 @@ export function formatAgo(at, now) {
   return elapsedMs < 1000 ? "just now" : `${formatDuration(elapsedMs).split(" ").slice(0, 2).join(" ")} ago`;
 }
 
-const TICK_STEPS_S = [0.1, 0.5, 1, 5, 10, 30, 60, 300, 600, 1800, 3600, 10800, 21600, 43200, 86400, 604800, 2592000];
+const TICK_STEPS_S = [0.1, 0.5, 1, 5, 10, 30, 60, 300, 600, 1800, 3600, 10800, 21600, 43200, 86400, 172800, 604800, 2592000];
 
 /** Returns `[timeMs, label]` for round local times between `from` and `to`, up to about `ticksMax` of them. */
 export function axisTicks(from, to, ticksMax) {

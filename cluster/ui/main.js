@@ -5,8 +5,9 @@ import { receiveEvents } from "./event-stream.js";
 import { createStore, useStore } from "./store.js";
 import { pluralize } from "./format.js";
 import { Backups } from "./backups.js";
-import { Cluster, clusterHealth, consoleUrl, otherNodes, useCluster } from "./cluster.js";
+import { Cluster, clusterHealth, TryOtherNodes, useCluster } from "./cluster.js";
 import { Activity } from "./activity.js";
+import { useFeatures } from "./features.js";
 import { Keys } from "./keys.js";
 import { Routes } from "./routes.js";
 import { Snapshots } from "./snapshots.js";
@@ -73,8 +74,10 @@ function SignIn({ errorMessage }) {
   </form></main>`;
 }
 
-function TopBar({ view, health, openUpdateCount, live }) {
+function TopBar({ view, health, updates, openUpdateCount, live }) {
   const { name, role } = useStore(session);
+  const features = useFeatures(updates);
+  const tabs = VIEWS.filter((tab) => tab === view || !(tab.path in features) || features[tab.path]);
   const skipToContent = (event) => {
     event.preventDefault();
     document.querySelector("main").focus();
@@ -82,7 +85,7 @@ function TopBar({ view, health, openUpdateCount, live }) {
   return html`<header class="bar">
     <a class="skip" href="#main" onClick=${skipToContent}>Skip to content</a>
     <b>lastgood</b>
-    <nav aria-label="Views">${VIEWS.map((tab) => html`
+    <nav aria-label="Views">${tabs.map((tab) => html`
       <a key=${tab.path} href=${`#/${tab.path}`} aria-current=${tab === view ? "page" : undefined}>${tab.title}
         ${tab.component === Updates && openUpdateCount > 0 && html` <span class="badge warn">${openUpdateCount}</span>`}</a>`)}</nav>
     <span class="space"></span>
@@ -109,12 +112,13 @@ function Console() {
     || spaces.some(({ space }) => space === name);
   const bannerUpdates = pendingUpdates.filter((update) => !isShownByView(update));
   const health = problem ? { kind: "bad", text: "no response" } : cluster && clusterHealth(cluster);
-  return html`<${TopBar} view=${view} health=${health} openUpdateCount=${pendingUpdates.length} live=${live && !problem} />
+  return html`<${TopBar} view=${view} health=${health} updates=${updates} openUpdateCount=${pendingUpdates.length}
+      live=${live && !problem} />
     <main tabindex="-1">
-      ${problem && html`<p class="trouble" role="alert">${problem.message}. This page may be out of date. Other nodes:${" "}
-        ${otherNodes(cluster).map((node) => html`<a href=${consoleUrl(node)}>${node.id}</a> `)}</p>`}
-      ${!problem && health?.text === "no quorum" && view.component !== Activity && html`<p class="trouble" role="alert">
-        The cluster has no quorum. This page shows this node's local state, which may be stale, and changes are not possible.</p>`}
+      ${problem && html`<p class="trouble" role="alert">${problem.message}. This page may be out of date.${" "}
+        <${TryOtherNodes} cluster=${cluster} /></p>`}
+      ${health?.outage && html`<p class="trouble" role="alert" id="outage"><b>${health.outage}</b>${" "}
+        <${TryOtherNodes} cluster=${cluster} /> This page shows the node's local state, which may be stale, and cannot make changes.</p>`}
       ${fleet && html`<p class="now warn">
         This is one cluster of a fleet. Only its own spaces are shown. Use the command line to access the whole fleet.</p>`}
       ${bannerUpdates.slice(0, UPDATE_BANNERS_MAX).map((update) => html`<${UpdateRow} key=${update.id} update=${update} />`)}

@@ -1,5 +1,11 @@
-// Polls the metric samples that this node retains for the last hour.
+// Polls the metric samples that a node retains for the last hour.
 import { get } from "./session.js";
 import { useLoad } from "./store.js";
 
-export const useSamples = () => useLoad((signal) => get("v1/samples", signal), [], 5000);
+const REFRESH_MS = 5000;
+
+export const useSamples = () => useLoad((signal) => get("v1/samples", signal), [], REFRESH_MS);
+
+/** The value is null unless `remoteLeader`, the ID of the leader if that is another node, is set. */
+export const useLeaderSamples = (remoteLeader) =>
+  useLoad((signal) => remoteLeader ? get("v1/samples?leader=true", signal) : null, [remoteLeader], REFRESH_MS);

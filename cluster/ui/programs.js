@@ -13,12 +13,6 @@ const CONSOLE_PROGRAM = "web console";  // hidden, because it only rolls back an
 const load = async (signal) => ({ ...await get("v1/programs", signal), loadedMs: clock.now() });
 export const usePrograms = () => useLoad(load, [], REFRESH_MS);
 
-/** The changes of all programs, in the form of a node's samples: each counts the changes since the previous one. */
-export function asSamples({ since, interval_ms: intervalMs, programs }) {
-  const totals = programs[0]?.counts.map((_, index) => programs.reduce((sum, { counts }) => sum + counts[index], 0)) ?? [];
-  return [0, ...totals].map((changes, index) => ({ at: Math.min(clock.now(), Date.parse(since) + index * intervalMs), changes }));
-}
-
 function ProgramRow({ activity, fromMs, toMs, isSelected, onSelect }) {
   const { program, first, last } = activity;
   const percent = (at) => (100 - BAR_PERCENT_MIN) * (Date.parse(at) - fromMs) / Math.max(1, toMs - fromMs);

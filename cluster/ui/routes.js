@@ -82,7 +82,7 @@ function Route({ route, updates, reload }) {
       onPauseChange=${(pauseReason) => commit(pauseReason ?? "goes on", pauseSteps(route, pauseReason))} />`}
     <${ErrorMessage} problem=${problem}>${problem && ERROR_HINTS[problem.isOutcomeUnknown ? "open" : problem.code]}<//>
     <div class="wide"><table>
-      <thead><tr><th>Rule</th><th>Users</th><th>Version</th></tr></thead>
+      <thead><tr><th>Rule</th><th>Users</th><th>Program version</th></tr></thead>
       <tbody>
         ${cohorts.map(({ name, match, target }) => html`<tr key=${name}>
           <th scope="row">${name}</th><td>${match.attr} in ${match.in.join(", ")}</td><td>${target}</td></tr>`)}
@@ -114,9 +114,9 @@ export function Routes() {
   return html`<h1>Routes</h1>
     <${Loading} value=${value} problem=${problem} />
     ${value?.routes.length === 0 && html`<p class="dim">
-      No service has a route yet. Start with the version that currently serves all users:${" "}
+      No service has a route yet. Start with the program version that currently serves all users:${" "}
       <code>lastgood route start shop v1</code>. Then${" "}
-      <code>lastgood route start shop v2 --percent 10</code> routes some users to a new version.</p>`}
+      <code>lastgood route start shop v2 --percent 10</code> routes some users to a new one.</p>`}
     ${value?.routes.map((route) => html`<${Route} key=${route.service} route=${route} reload=${reload}
       updates=${value.updates.filter(({ keys: keyPrefix }) => route.currentEntry.key.startsWith(keyPrefix))} />`)}`;
 }

@@ -41,7 +41,7 @@ export function ReversalDialog({ entry, onClose }) {
           ? html`Only <b>${entry.only}</b> is restored to its value before that rollback. Other fields are kept.`
           : `Each changed space is restored to its state ${entry.undo ? "before that rollback"
             : `at ${formatExactTime(entry.began, clock.now())}`}.`}</li>
-        ${entry.service && html`<li>All users are routed to the previous version of <b>${entry.service}</b>.</li>`}
+        ${entry.service && html`<li>All users are routed to the previous program version of <b>${entry.service}</b>.</li>`}
         <li>The current state of each space is kept as a snapshot, so that you can undo this.</li>
       </ul>
       ${!report && !preview.problem && html`<p class="dim">Loading preview …</p>`}

@@ -57,7 +57,7 @@ export function Warnings({ report, children }) {
     report?.one_sided_complete === false && "Not all undone changes could be checked for atomic saves with other spaces.",
     writers.length > 0
       && `Still written to by ${
-        joinFirstFew(writers.map(writerName), "; ")}. If one of these is the faulty version, stop it, or it will corrupt the data again.`,
+        joinFirstFew(writers.map(writerName), "; ")}. If one of these is the faulty program version, stop it, or it will corrupt the data again.`,
     notice && notice[0].toUpperCase() + notice.slice(1),
     unknownPaths && `No state has a value to compare at ${unknownPaths.join(", ")}.`,
     incomplete && `${pluralize(incomplete, "space")} skipped because of a gap in the history.`,
