@@ -37,7 +37,7 @@ COMMON_DESCRIPTIONS: Final = {
     "index": "Index of the entry in the cluster's log.",
     "interval_s": "Seconds between periodic snapshots, which are taken only if the space changed; 0 disables them.",
     "kind": "`full` is a verified baseline, `hybrid` a baseline that is a delta, and `incremental` any other delta.",
-    "label": "Label of the snapshot, for use as `@label`.",
+    "label": "Label of the snapshot, for use as a moment.",
     "left_snapshot": "ID of the snapshot that keeps the state before the rollback.",
     "leader": "ID of the leader, or null if there is none.",
     "length": "Number of bytes.",
@@ -96,7 +96,7 @@ REQUEST_DESCRIPTIONS: Final = {
     "prefix": "Select all spaces with this name prefix.",
     "range": "Byte range to read, such as `bytes=0-99`. An alternative to `offset` and `length`.",
     "reason": "A reason, which is recorded in the event.",
-    "snapshot": "The snapshot: its ID or `@label`.",
+    "snapshot": "The snapshot: its ID or label.",
     "spaces": "Names of the spaces. Specify either this or `prefix`.",
 }
 """Fields that only requests have, or whose meaning in a request differs from that in a response."""

@@ -47,7 +47,7 @@ REST: Final = "{key}"  # the placeholder that matches the rest of a path, includ
 END: Final = r"(?![\s\S])"
 _NAME: Final = r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}"
 _SPACE_NAME: Final = r"[A-Za-z0-9~][A-Za-z0-9._:~-]{0,127}"
-_SNAPSHOT_REFERENCE: Final = r"[1-9][0-9]{0,17}|@[\s\S]{1,128}"
+_SNAPSHOT_REFERENCE: Final = rf"[1-9][0-9]{{0,17}}|@[\s\S]{{1,128}}|(?!@|(?:[0-9]+|live|latest){END})[\s\S]{{1,128}}"
 _RECEIVING_SPACE_NAME: Final = r"\.receive-[0-9a-f]{32}"  # receives a snapshot stream; see files/hidden_spaces.py
 _HOST: Final = r"(?:\[[0-9A-Fa-f:.]{2,45}\]|[A-Za-z0-9](?:[A-Za-z0-9._-]{0,251}[A-Za-z0-9])?)"
 

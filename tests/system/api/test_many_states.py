@@ -234,9 +234,7 @@ def test_listing_filters_projects_and_skips_other_content(api, prefix, user):
     assert user.run(*command).splitlines()[0].endswith("  [2]")
 
 
-@pytest.mark.parametrize(
-    "query", [{"where": "gold <"}, {"where": ""}, {"where": "select 1"}, {"path": "a"}, {"limit": 1_001}]
-)
+@pytest.mark.parametrize("query", [{"where": "gold <"}, {"where": ""}, {"where": "select 1"}, {"limit": 1_001}])
 def test_invalid_listing_is_rejected_even_without_spaces(api, prefix, query):
     assert api.ask("GET", f"/v1/states?prefix={prefix}&{urlencode(query)}").code == "bad_request"
 

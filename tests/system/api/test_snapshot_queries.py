@@ -111,7 +111,7 @@ def test_every_node_returns_the_state_of_a_snapshot_by_number_label_and_latest(a
     assert field.body == 2
     assert api.ask("GET", f"{path}/2/state", If_None_Match=field.headers["etag"]).status == 304
     assert api.ask("GET", f"{path}/4/state").status == 404
-    assert "or latest" in api.ask("GET", f"{path}/friday/state").body["detail"]
+    assert "or latest" in api.ask("GET", f"{path}/0/state").body["detail"]
 
 
 def test_latest_is_special_only_in_two_get_paths(api, store, prefix):

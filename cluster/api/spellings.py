@@ -1,0 +1,110 @@
+"""Translates the spellings that HTTP shares with the command line and the SDK into those that the service accepts.
+
+The receiving node translates them, so that handlers see one spelling and a leader of an older release understands a
+forwarded request. The SDK does the same for its own requests.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterator
+from functools import cache
+from typing import Any, Final, TypeAlias
+
+import msgspec
+from msgspec import UNSET
+
+from lastgood import requests
+from lastgood.answers import SpacesRolledBack
+from lastgood.api.operation import Consistency
+from lastgood.moments import is_bare_label, is_snapshot_text, numbered_target
+from lastgood.names import to_json_pointer
+from lastgood_server.cluster.answer import Answer, ProblemError, problem
+from lastgood_server.cluster.security.rights import flatten_annotation
+
+KnowsLabel: TypeAlias = Callable[[str, str, Consistency], Awaitable[bool]]  # takes a space and a `@label`
+
+_SNAPSHOT_TYPES: Final = (requests.SnapshotRef, requests.SnapshotOrLive, requests.SnapshotOrLatest)
+_TIME_FIELDS: Final = ("since", "until")  # declared as moments, but they accept only times
+
+
+@cache
+def _moment_fields(struct: type[msgspec.Struct]) -> dict[str, bool]:
+    """Maps the name of each field that can hold a label to whether the field accepts only snapshots."""
+    if struct is requests.PostKeysRollback:  # keys have no labels
+        return {}
+    fields = {}
+    for field in msgspec.structs.fields(struct):
+        types = flatten_annotation(field.type)
+        if any(snapshot_type in types for snapshot_type in _SNAPSHOT_TYPES):
+            fields[field.name] = True
+        elif (requests.Moment in types or requests.Fork in types) and field.name not in _TIME_FIELDS:
+            fields[field.name] = False
+    return fields
+
+
+def _moments_in(struct: Any) -> Iterator[tuple[Any, str, str, bool]]:
+    """Yields each moment of a request: its struct, its field, its text, and whether it must be a snapshot."""
+    for name, needs_snapshot in _moment_fields(type(struct)).items():
+        value = getattr(struct, name)
+        if isinstance(value, requests.Fork):
+            yield from _moments_in(value)
+        elif isinstance(value, str):
+            yield struct, name, value, needs_snapshot
+
+
+def complete_labels_and_paths(args: Any) -> None:
+    """Adds the `@` of labels and the leading `/` of a path, where the client has omitted them."""
+    for struct, name, text, _ in _moments_in(args):
+        if is_bare_label(text) and text != requests.LATEST:
+            setattr(struct, name, f"@{text}")
+    if hasattr(args, "path"):
+        args.path = to_json_pointer(args.path)
+
+
+async def resolve_numbered_moments(args: Any, knows_label: KnowsLabel) -> None:
+    """Replaces `snapshot:N` and `version:N` by the label of that name if there is one, or else by their number.
+
+    A number is meaningful only for a single space. Raises ProblemError.
+    """
+    for struct, name, text, needs_snapshot in _moments_in(args):
+        if (target := numbered_target(text)) is None:
+            continue
+        space = _single_space(struct)
+        label = f"@{text}"
+        consistency: Consistency = getattr(args, "consistency", "linearizable")
+        is_usable = is_snapshot_text(target) or not needs_snapshot
+        means_number = space is not None and is_usable and not await knows_label(space, label, consistency)
+        setattr(struct, name, target if means_number else label)
+
+
+def _single_space(struct: Any) -> str | None:
+    if isinstance(struct, requests.PostRollbacks):
+        return struct.names[0] if struct.names is not UNSET and len(struct.names) == 1 else None
+    return getattr(struct, "space", None)
+
+
+def to_selective_rollback(args: requests.PostRollback) -> requests.PostRollbacks:
+    """Converts a space's own rollback with `only` into the request that implements it. Raises ProblemError."""
+    if args.if_ is not None or args.epoch is not None:
+        raise ProblemError("bad_request", "only cannot be combined with if or epoch")
+    target = args.to if args.lvc is None else f"lvc:{args.lvc}"
+    return requests.PostRollbacks(
+        names=[args.space],
+        only=args.only,
+        to=None if target is None else str(target),
+        at=args.at,
+        update=args.update,
+        reason=args.reason,
+        dry_run=args.dry_run,
+        idempotency_key=args.idempotency_key,
+    )
+
+
+def refuse_if_skipped(answer: Answer) -> Answer:
+    """Turns the response to `to_selective_rollback` into an error if the only space was skipped."""
+    if answer.status != 200:
+        return answer
+    report = msgspec.convert(answer.body, SpacesRolledBack)  # a forwarded response is a dictionary
+    if report.without and not report.changed:
+        return problem("conflict", f"nothing was rolled back: {report.without[0]}")
+    return answer
