@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from difflib import get_close_matches
-from typing import Final, NamedTuple
+from collections.abc import Sequence
+from typing import NamedTuple
 from urllib.parse import unquote
 
 from lastgood.api.operation import REST, Operation
 from lastgood_server.cluster.answer import ProblemError
+from lastgood_server.cluster.api.nearest_route import RouteSuggester
 
 
 class Route(NamedTuple):
@@ -28,24 +28,13 @@ class _PathNode:
         self.methods: dict[str, tuple[Operation, tuple[str, ...]]] = {}  # the operation and its path parameters
 
 
-# Maps final path segments that users know from other stores to their equivalents here.
-_SYNONYMS: Final = {
-    "status": "cluster",
-    "nodes": "cluster",
-    "members": "cluster",
-    "health": "readyz",
-    "rooms": "spaces",
-}
-
-
 class Router:
     """Finds the operation for a method and path. Literal segments take precedence, and HEAD is routed like GET."""
 
-    def __init__(self, operations: Iterable[Operation]) -> None:
+    def __init__(self, operations: Sequence[Operation]) -> None:
         self._root = _PathNode()
-        self._by_last_segment: dict[str, list[Operation]] = {}
+        self._suggester = RouteSuggester(operations)
         for operation in operations:
-            self._by_last_segment.setdefault(operation.path.rpartition("/")[2], []).append(operation)
             self._add(operation)
 
     def _add(self, operation: Operation) -> None:
@@ -63,17 +52,9 @@ class Router:
                 node = node.literal_children.setdefault(segment, _PathNode())
         node.methods[operation.method] = (operation, tuple(names))
 
-    def _suggestion(self, method: str, path: str) -> str:
-        """Returns a "Did you mean" hint for routes that end in a similar word, or an empty string."""
-        word = path.rstrip("/").rpartition("/")[2].lower()
-        similar = get_close_matches(word, [*_SYNONYMS, *self._by_last_segment], n=1, cutoff=0.8)
-        candidates = self._by_last_segment.get(_SYNONYMS.get(similar[0], similar[0]), []) if similar else []
-        routes = " or ".join(f"{method} {operation.path}" for operation in candidates if operation.method == method)
-        return f". Did you mean {routes}?" if routes else ""
-
     def _not_found(self, method: str, path: str) -> ProblemError:
         detail = f"there is no resource {path}; see /openapi.json for the API, or /ui/ for the console"
-        return ProblemError("not_found", detail + self._suggestion(method, path))
+        return ProblemError("not_found", detail + self._suggester.hint(method, path))
 
     def route(self, method: str, raw_path: str) -> Route:
         """Returns the operation and its path arguments.
@@ -103,7 +84,7 @@ class Router:
         if endpoint is None:
             allowed = sorted({*node.methods, *(("HEAD",) if "GET" in node.methods else ())})
             detail = f"{method[:40]} {raw_path[:200]}: allowed methods are {', '.join(allowed)}"
-            detail += self._suggestion(method, raw_path[:200])
+            detail += self._suggester.hint(method, raw_path[:200])
             raise ProblemError("method_not_allowed", detail, headers={"Allow": ", ".join(allowed)})
         operation, names = endpoint
         try:

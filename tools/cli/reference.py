@@ -12,12 +12,20 @@ from typing import Final
 import click
 
 import lastgood
-from lastgood.api import OPERATIONS
+from lastgood_server.cluster.api.route_groups import operations_by_title
 from lastgood_server.cluster.telemetry.metrics import Metrics
 from lastgood_server.tools.cli.main import cli
 
 GENERATED_NOTICE: Final = "Generated from the code by `make reference`; do not edit."
 SHARED_OPTION_USES_MIN: Final = 20  # an option is listed if at least this many commands have it
+EVERYDAY_METHODS: Final[dict[type, str]] = {
+    lastgood.Store: "space get put delete states snapshot_many changed rollback repair",
+    lastgood.Space: "load save change log diff_state snapshot snapshots rollback",
+}
+# These methods remain supported, but they serve the SDK's own tools or have a better spelling.
+OMITTED_METHODS: Final = (
+    "ask home idempotency_key moment_text settled tell_transfer watched digest_rows read_pages rollback_dry_run"
+)
 
 
 def markdown_table(headings: Iterable[str], rows: Iterable[Iterable[str]]) -> str:
@@ -93,12 +101,17 @@ def python_api_page() -> str:
         "Await the methods that are marked `async` or return an awaitable. In `lastgood.sync`, omit `await`.\n"
         "See also the [guide](python.md), [`store.kv`](kv.md) and [`store.routes`](releases.md#routes).\n"
     )
-    sections: dict[str, list[Callable[..., object]]] = {
-        "Functions": [lastgood.connect, lastgood.space_name, lastgood.space_key]
-    }
-    for owner in (lastgood.Store, lastgood.Space):
-        methods = inspect.getmembers(owner, inspect.isfunction)
-        sections[f"Methods of {owner.__name__}"] = [method for name, method in methods if not name.startswith("_")]
+    sections: dict[str, list[Callable[..., object]]] = {"Connecting": [lastgood.connect]}
+    for owner, names in EVERYDAY_METHODS.items():
+        sections[f"Everyday methods of {owner.__name__}"] = [getattr(owner, name) for name in names.split()]
+    for owner, names in EVERYDAY_METHODS.items():
+        omitted_names = {*names.split(), *OMITTED_METHODS.split()}
+        sections[f"Other methods of {owner.__name__}"] = [
+            method
+            for name, method in inspect.getmembers(owner, inspect.isfunction)
+            if not name.startswith("_") and name not in omitted_names
+        ]
+    sections["Names of spaces"] = [lastgood.space_name, lastgood.space_key]
     for title, functions in sections.items():
         rows = [(f"`{signature(function)}`", first_paragraph(inspect.getdoc(function))) for function in functions]
         page += f"\n## {title}\n\n{markdown_table(('signature', 'purpose'), rows)}"
@@ -106,19 +119,21 @@ def python_api_page() -> str:
 
 
 def routes_page() -> str:
-    rows = (
-        (
-            f"`{operation.method} {operation.path}`",
-            operation.role.name.lower().replace("nobody", "no token needed"),
-            operation.summary,
+    page = (
+        f"# HTTP routes\n\n{GENERATED_NOTICE} `GET /openapi.json` describes all parameters and responses. "
+        "See the [HTTP guide](http.md) for examples.\n"
+    )
+    for title, operations in operations_by_title().items():
+        rows = (
+            (
+                f"`{operation.method} {operation.path}`",
+                operation.role.name.lower().replace("nobody", "no token needed"),
+                operation.summary,
+            )
+            for operation in operations
         )
-        for operation in sorted(OPERATIONS, key=lambda operation: (operation.path, operation.method))
-    )
-    introduction = (
-        "`GET /openapi.json` describes all parameters and responses. See the [HTTP guide](http.md) for examples."
-    )
-    table = markdown_table(("route", "minimum role", "meaning"), rows)
-    return f"# HTTP routes\n\n{GENERATED_NOTICE} {introduction}\n\n{table}"
+        page += f"\n## {title}\n\n{markdown_table(('route', 'minimum role', 'meaning'), rows)}"
+    return page
 
 
 def metrics_page() -> str:

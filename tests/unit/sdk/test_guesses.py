@@ -1,0 +1,58 @@
+"""Calls that users guess: `connect()` without arguments, and the method names of other stores."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+
+import lastgood
+from lastgood.guesses import SPACE_GUESSES, STORE_GUESSES
+
+
+@pytest.fixture
+def environment(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    (tmp_path / "token").write_text("secret\n")
+    monkeypatch.setenv("LASTGOOD_ENDPOINTS", "127.0.0.1:7801,127.0.0.1:7802")
+    monkeypatch.setenv("LASTGOOD_TOKEN_FILE", str(tmp_path / "token"))
+    monkeypatch.setenv("LASTGOOD_CACERT", "ca.pem")
+
+
+def settings_of(store: lastgood.Store) -> tuple[int, str | None, str | None]:
+    return len(store.endpoints.urls), store._credentials._current_token(), store._trust.cafile
+
+
+@pytest.mark.usefixtures("environment")
+def test_environment_is_read_only_without_endpoints() -> None:
+    assert settings_of(lastgood.connect()) == (2, "secret", "ca.pem")
+    assert settings_of(lastgood.connect(token="own", cafile="own.pem")) == (2, "own", "own.pem")
+    assert settings_of(lastgood.connect("127.0.0.1:7803")) == (1, None, None)
+
+
+def test_connect_needs_endpoints_from_somewhere(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("LASTGOOD_ENDPOINTS", raising=False)
+    for connect in (lastgood.connect, lastgood.sync.connect):
+        with pytest.raises(ValueError, match="LASTGOOD_ENDPOINTS is not set"):
+            connect()
+
+
+@pytest.mark.parametrize(
+    ("owner", "guess", "spelling"),
+    [
+        (lastgood.Store, "list", "states(prefix)"),
+        (lastgood.sync.Store, "status", "cluster()"),
+        (lastgood.Space, "get", "load()"),
+        (lastgood.sync.Space, "history", "log(path)"),
+    ],
+)
+def test_guessed_method_names_the_right_one(owner: type, guess: str, spelling: str) -> None:
+    with pytest.raises(AttributeError, match=re.escape(f"has no attribute {guess!r}; use {spelling}")):
+        getattr(object.__new__(owner), guess)
+
+
+@pytest.mark.parametrize(("owner", "guesses"), [(lastgood.Store, STORE_GUESSES), (lastgood.Space, SPACE_GUESSES)])
+def test_hints_name_methods_that_exist(owner: type, guesses: dict[str, str]) -> None:
+    assert [name for names in guesses.values() for name in names.split() if hasattr(owner, name)] == []
+    for method in re.findall(r"(\w+)\(", " ".join(guesses)):
+        assert hasattr(lastgood.sync.Store, method) or hasattr(lastgood.sync.Space, method), method
