@@ -44,7 +44,8 @@ def _moment_fields(struct: type[msgspec.Struct]) -> dict[str, bool]:
 
 def _moments_in(struct: Any) -> Iterator[tuple[Any, str, str, bool]]:
     """Yields each moment of a request: its struct, its field, its text, and whether it must be a snapshot."""
-    for name, needs_snapshot in _moment_fields(type(struct)).items():
+    struct_type: type[msgspec.Struct] = type(struct)
+    for name, needs_snapshot in _moment_fields(struct_type).items():
         value = getattr(struct, name)
         if isinstance(value, requests.Fork):
             yield from _moments_in(value)

@@ -113,7 +113,7 @@ class CommandLine:
         return changes[0]["before"] if changes else None
 
     def log(self, space: str, path: str) -> list[Any]:
-        output = self._user.invoke("state", "log", space, path, "--limit", 2, "--json").stdout
+        output = self._user.invoke("log", space, path, "--limit", 2, "--json").stdout
         return [json.loads(line)["value"] for line in output.splitlines()]
 
     def rollback(self, space: str, *, to: str, only: str | None = None, dry_run: bool = False) -> Any:
@@ -204,6 +204,7 @@ def test_result_of_a_save_is_a_moment(cave: lastgood.sync.Space) -> None:
     cave.save(state_of(9))
     assert (saved.version, cave.load(at=saved)) == (8, state_of(8))
     assert cave.diff_state("good", saved, limit=1).more
+    assert cave.diff_state(saved, "live") == cave.diff_state(saved)
     cave.rollback(to=saved, only="turn")
     assert cave.load() == {"bag": {"gold": 9}, "turn": 8}
     assert cave.rollback(to=saved).to_lvc == 8

@@ -34,6 +34,7 @@ import lastgood
 from lastgood.testing import TestCluster
 from lastgood_server.cluster.config import load_config
 from lastgood_server.tools.cli.main import cli
+from lastgood_server.tools.cli.reference import OMITTED_METHODS
 from tests.tiers import slow_after
 
 pytestmark = pytest.mark.cluster
@@ -237,11 +238,16 @@ def test_repair_script_handles_a_room_created_during_the_incident() -> None:
 
 
 @pytest.mark.parametrize("kind", [lastgood.Store, lastgood.Space])
-def test_reference_lists_all_methods(kind: type) -> None:
+def test_reference_lists_all_methods_except_the_plumbing(kind: type) -> None:
     text = (ROOT / "docs/python-api.md").read_text(encoding="utf-8")
-    table = text.partition(f"## Methods of {kind.__name__}\n\n")[2].partition("\n\n")[0]
+    everyday, others = (
+        text.partition(f"## {title} methods of {kind.__name__}\n\n")[2].partition("\n\n")[0]
+        for title in ("Everyday", "Other")
+    )
     public = {name for name, _ in inspect.getmembers(kind, inspect.isfunction) if not name.startswith("_")}
-    assert set(re.findall(r"^\| `(?:async )?(\w+)\(", table, re.M)) == public
+    listed = re.findall(r"^\| `(?:async )?(\w+)\(", f"{everyday}\n{others}", re.M)
+    assert sorted(listed) == sorted(public - set(OMITTED_METHODS.split()))
+    assert listed[0] in ("space", "load")
 
 
 # ------------------------------------------------------------ what is only named
