@@ -274,6 +274,30 @@ def test_rollback_of_a_path_fences_handles_like_any_other(
         other_handle.rollback(to="good", only="bag")
 
 
+def test_repair_of_many_spaces_reads_a_numbered_moment_as_a_label(
+    store: lastgood.sync.Store, cave: lastgood.sync.Space
+) -> None:
+    def restore(case: dict[str, Any]) -> Any:
+        return case["before"]
+
+    assert cave.name in store.repair(f"all-{cave.name}", restore, prefix=cave.name, since="version:2").left
+    assert cave.load() == state_of(CURRENT_VERSION)
+    store.repair(f"one-{cave.name}", restore, names=[cave.name], since="version:2")
+    assert cave.load() == state_of(2)
+
+
+def test_near_misses_name_the_right_spelling(api: Client, cave: lastgood.sync.Space) -> None:
+    path = f"/v1/spaces/{cave.name}-new/state"
+    assert "create=true" in api.ask("PUT", path, {}).body["detail"]
+    assert "create=true" not in api.ask("PUT", f"{path}?epoch=1", {}).body["detail"]
+    with pytest.raises(TypeError, match="use at="):
+        cave.load("good")
+    with pytest.raises(lastgood.NotFound, match="use diff_state"):
+        cave.diff("version:2", "version:6")
+    with pytest.raises(TypeError, match="use diff_state"):
+        cave.diff(cave.save(state_of(8)))
+
+
 def test_client_without_arguments_uses_the_environment(
     running: LocalCluster, cave: lastgood.sync.Space, monkeypatch: pytest.MonkeyPatch
 ) -> None:
