@@ -33,7 +33,7 @@ def test_environment_is_read_only_without_endpoints() -> None:
 def test_connect_needs_endpoints_from_somewhere(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("LASTGOOD_ENDPOINTS", raising=False)
     for connect in (lastgood.connect, lastgood.sync.connect):
-        with pytest.raises(ValueError, match="LASTGOOD_ENDPOINTS is not set"):
+        with pytest.raises(ValueError, match="set LASTGOOD_ENDPOINTS"):
             connect()
 
 
