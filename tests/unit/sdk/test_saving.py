@@ -286,7 +286,7 @@ async def test_block_of_rolled_back_guard_cannot_write_through_a_new_handle(room
                 new = await room.store.space(room.name)
                 with pytest.raises(lastgood.StaleEpoch):
                     await (new.save({"gold": -1}) if attempt == "save" else new.write(0, b"bad"))
-                with pytest.raises(lastgood.StaleEpoch, match=r"the block of update 1 \('v2'\) is still running"):
+                with pytest.raises(lastgood.StaleEpoch, match=r"update 1 \('v2'\) was rolled back, so its block"):
                     await new.resync()  # as who writes bytes does, and an arena
     last = await room.store.space(room.name)
     with pytest.raises(lastgood.StaleEpoch):
