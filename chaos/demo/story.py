@@ -36,13 +36,12 @@ SEED: Final = 20
 
 SUGGESTED_COMMANDS: Final = f"""\
 lastgood up --detach
-lastgood space create {ROOM}
-echo '{{"ann": {{"gold": 20}}}}' | lastgood state set {ROOM} -
+lastgood put {ROOM} '{{"ann": {{"gold": 20}}}}'
 lastgood snapshot create {ROOM} --label good
-echo '{{"ann": {{"gold": -5}}}}' | lastgood state set {ROOM} -
-lastgood state diff {ROOM} @good
-lastgood rollback {ROOM} @good
-lastgood state show {ROOM}
+lastgood put {ROOM} '{{"ann": {{"gold": -5}}}}'
+lastgood diff {ROOM} good
+lastgood rollback {ROOM} --to good
+lastgood get {ROOM}
 lastgood down"""
 
 

@@ -27,7 +27,7 @@ from lastgood_server.tools.cli.backups.backup_verify import VerifyJob
 from lastgood_server.tools.cli.backups.send import STREAM_ERRORS, codec_option, stream_failure
 from lastgood_server.tools.cli.backups.storage_locations import BucketOptions, bucket_options, is_bucket
 from lastgood_server.tools.cli.client import Client, Failure, client_options, json_option
-from lastgood_server.tools.cli.output import Output, announce_if_slow, escape_controls, size_text, warn
+from lastgood_server.tools.cli.output import Output, announce_if_slow, escape_controls, shell_quote, size_text, warn
 
 T = TypeVar("T")
 
@@ -43,15 +43,16 @@ def _parse_backup_ref(text: str) -> tuple[str, str | None] | None:
 BACKUP_REF: Final = ParsedArgument("space[@backup]", _parse_backup_ref, "is neither SPACE nor SPACE@BACKUP")
 
 
-@click.group(epilog="\b\nExample:\n  lastgood backup run s3://bucket/backups world --keep-last 24 --keep-daily 14")
+@click.group(epilog="\b\nExample:\n  lastgood backup create s3://bucket/backups world --keep-last 24 --keep-daily 14")
 def backup() -> None:
     """Back up spaces to a directory or a bucket; verify and restore the backups."""
 
 
 @backup.command(
     "run",
-    epilog="\b\nExample:\n  lastgood backup run /srv/backups world --full-every 30 --keep-last 24 --keep-daily 14\n  "
-    "lastgood backup run s3://bucket/backups --prefix room- --every 1h --keep-hourly 48",
+    epilog="\b\nExample:\n  "
+    "lastgood backup create /srv/backups world --full-every 30 --keep-last 24 --keep-daily 14\n  "
+    "lastgood backup create s3://bucket/backups --prefix room- --every 1h --keep-hourly 48",
 )
 @click.argument("location", metavar="FOLDER|s3://BUCKET/PREFIX")
 @click.argument("spaces", type=SPACE, nargs=-1)
@@ -111,7 +112,8 @@ def run(
     are still saved, and the exit status is 1. With --prefix, a space that is deleted during the run is not a failure.
     """
     if bool(spaces) == (prefix is not None):
-        raise click.UsageError("specify space names or --prefix ('' for all spaces)")
+        command = f"lastgood backup create {shell_quote(location)} --prefix ''"
+        raise click.UsageError(f"specify space names or --prefix; `{command}` backs up all spaces")
     selection = SpaceSelection(spaces, prefix)
     retention = RetentionRules(**{name.removeprefix("keep_"): count for name, count in keep_counts.items()})
     policy = BackupPolicy(retention, 1 if full else full_every, keep_deleted_s, purge_deleted_s, full)
@@ -132,6 +134,9 @@ def run(
         if failure is not None:
             click.echo(f"Error: {failure.message}", err=True)
         time.sleep(max(0.0, every_s - (time.monotonic() - started_s)))
+
+
+backup.add_command(run, "create")
 
 
 def _run_without_cluster(location: str, bucket: BucketOptions, work: Callable[[Repository], Awaitable[T]]) -> T:

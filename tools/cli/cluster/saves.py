@@ -6,6 +6,7 @@ import click
 
 from lastgood_server.tools.cli.cluster.restore import restore
 from lastgood_server.tools.cli.cluster.save import save
+from lastgood_server.tools.cli.cluster.status import status
 
 
 @click.group(
@@ -18,3 +19,4 @@ def cluster() -> None:
 
 cluster.add_command(save)
 cluster.add_command(restore)
+cluster.add_command(status)

@@ -69,7 +69,7 @@ def bisect(
             except lastgood.NotFound:
                 return None  # no state had been saved at that version
             verdict = await to_thread(_run_check, check_command, content)
-            client.out.say(f"{at} {VERDICT_TEXTS[verdict]}")
+            client.out.say(f"{client.out.version(lvc)} {VERDICT_TEXTS[verdict]}")
             return verdict
 
         try:
@@ -79,21 +79,24 @@ def bisect(
             raise Failure(str(error)) from None
 
     outcome = client.run(search_history, status_message="checking states")
-    bad_version = f"lvc:{outcome.bad}" + (f" of {format_moment(outcome.at)}" if outcome.at else "")
+    bad_version = client.out.version(outcome.bad) + (f" of {format_moment(outcome.at)}" if outcome.at else "")
     if outcome.good is None:
         raise Failure(f"the oldest state that can be checked, {bad_version}, is already bad", bad=outcome.bad)
 
     def print_text() -> None:
+        good_version = client.out.version(outcome.good)
         author_text = format_author(outcome)
         attribution = f", by {author_text}" if author_text else ""
         client.out.say(f"the first bad state is {bad_version}{attribution}")
         if outcome.changes:
             print_field_changes(client.out, outcome.changes, more=outcome.more)
         else:
-            client.out.say(f"compare with the current state: lastgood sql {space}@lvc:{outcome.good} --diff")
+            client.out.say(f"compare with the current state: lastgood sql {space}@{good_version} --diff")
         if outcome.bad - (outcome.good or 0) > 1:
-            client.out.say(f"no testable state is retained between lvc:{outcome.good} and lvc:{outcome.bad}")
-        client.out.say(f"roll back: lastgood rollback {space} lvc:{outcome.good}")
+            client.out.say(
+                f"no testable state is retained between {good_version} and {client.out.version(outcome.bad)}"
+            )
+        client.out.say(f"roll back: {client.out.rollback_command(space, good_version)}")
 
     client.out.document(outcome, print_text)
 

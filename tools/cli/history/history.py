@@ -72,7 +72,7 @@ def _print_event(out: Output, event: lastgood.Happening) -> None:
             undo_command += f" --only {shell_quote(event.only)}"
     elif is_single_rollback and event.named and (undo_target := event.named[0].back) is not None:
         undo_label = "what was there"  # Scripts depend on the released wording.
-        undo_command = f"lastgood rollback {event.named[0].space} {undo_target}"
+        undo_command = out.rollback_command(event.named[0].space, out.snapshot(undo_target))
 
     if not out.terminal:
         if undo_command:

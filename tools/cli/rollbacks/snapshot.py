@@ -1,4 +1,4 @@
-"""`lastgood snapshot …`: takes, lists, pins, compares and deletes snapshots."""
+"""`lastgood snapshot …`: takes, lists, restores, pins, compares and deletes snapshots."""
 
 from __future__ import annotations
 
@@ -14,13 +14,14 @@ from lastgood.requests import SnapshotKind
 from lastgood_server.tools.cli.argument_types import AGE, LABEL, SNAPSHOT, SPACE, SPACE_AT, Integer, compared_moments
 from lastgood_server.tools.cli.client import Client, client_options, combine_options, limit_items
 from lastgood_server.tools.cli.output import Output, format_count, shell_quote, size_text, warn
+from lastgood_server.tools.cli.rollbacks.rollback import roll_back_space
 from lastgood_server.tools.cli.rollbacks.snapshot_removal import Labelled, Selection, delete_many, unpin_many
 from lastgood_server.tools.cli.rollbacks.update import warn_of_open_updates
 
 
 @click.group(epilog="\b\nExample:\n  lastgood snapshot create room-17 --label v2.3.0")
 def snapshot() -> None:
-    """Create, list, show, compare, pin and delete snapshots."""
+    """Create, list, show, restore, compare, pin and delete snapshots."""
 
 
 @snapshot.command(
@@ -51,7 +52,7 @@ def create(
 ) -> None:
     """Take a snapshot of a space, or of several spaces at the same moment."""
     if bool(spaces) == (prefix is not None):
-        raise click.UsageError("specify space names or --prefix")
+        raise click.UsageError("specify space names or --prefix, as in `lastgood snapshot create SPACE --label good`")
     is_bulk = prefix is not None or len(spaces) > 1
     if is_bulk and kind != "auto":
         raise click.UsageError("--kind applies only to a single space")
@@ -136,6 +137,20 @@ def show(client: Client, space_at: tuple[str, str | None], ref: str | None) -> N
     space, ref = _select_snapshot(space_at, ref)
     snapshot = client.run_on_space(space, lambda handle: handle.get_snapshot(ref))
     client.out.document(snapshot, lambda: _print_snapshot(client.out, snapshot))
+
+
+@snapshot.command("restore", epilog="\b\nExample:\n  lastgood snapshot restore room-17 good")
+@click.argument("space_at", metavar="SPACE", type=SPACE_AT)
+@click.argument("ref", metavar="ID|@LABEL", type=SNAPSHOT, required=False)
+@click.option("--dry-run", is_flag=True, help="Only show what would change.")
+@click.option("--reason", default=None, help="Reason to record in the event.")
+@client_options
+def restore(
+    client: Client, space_at: tuple[str, str | None], ref: str | None, dry_run: bool, reason: str | None
+) -> None:
+    """Roll one space back to a snapshot, as `lastgood rollback SPACE --to SNAPSHOT` does."""
+    space, ref = _select_snapshot(space_at, ref)
+    roll_back_space(client, space, ref, reason=reason, dry_run=dry_run)
 
 
 @snapshot.command("diff", epilog="\b\nExample:\n  lastgood snapshot diff room-17 @v2.3.0 live")
@@ -235,7 +250,8 @@ def delete(client: Client, dry_run: bool, **selection: Any) -> None:
         await handle.delete_snapshot(deleted_snapshot.id)
         lvc = deleted_snapshot.lvc
         is_in_undo_log = (await handle.info()).undo_from_lvc <= lvc
-        return f"; `lastgood rollback {space} lvc:{lvc}` can still restore that state" if is_in_undo_log else ""
+        command = client.out.rollback_command(space, client.out.version(lvc))
+        return f"; `{command}` can still restore that state" if is_in_undo_log else ""
 
     restore_hint = client.run_on_space(space, delete_snapshot)
     client.out.line({"space": space, "deleted": ref}, f"deleted snapshot {ref} of {space}{restore_hint}")
@@ -245,7 +261,10 @@ def _select_snapshot(space_at: tuple[str, str | None], ref: str | None) -> tuple
     """Returns the space and the snapshot of `SPACE SNAPSHOT` or `SPACE@SNAPSHOT`. Raises UsageError."""
     space, inline_ref = space_at
     if (inline_ref is None) == (ref is None):
-        raise click.UsageError(f"specify one snapshot, as in `{space} 2` or `{space}@2`")
+        command_path = click.get_current_context().command_path
+        raise click.UsageError(
+            f"specify one snapshot, as in `{command_path} {space} snapshot:2`; `lastgood snapshot list` shows them"
+        )
     return space, str(SNAPSHOT.convert(inline_ref or ref, None, None))
 
 

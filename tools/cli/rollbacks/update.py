@@ -163,7 +163,7 @@ def _end_update(
 
     async def find_and_end(store: lastgood.Store) -> lastgood.Update:
         if update_id is None:
-            return await end(store, await _find_open_update(store, selector[0]))
+            return await end(store, await _find_open_update(client.out, store, selector[0]))
         if space is not None:
             update = await store.updates.get(update_id)
             matches_prefix = update.prefix is not UNSET and space.startswith(update.prefix)
@@ -175,7 +175,8 @@ def _end_update(
             update = await store.updates.get(update_id)
             if update.state == "open":
                 raise
-            raise lastgood.Conflict(f"update {update_id} ({update.label}) {_outcome_text(update)}") from None
+            outcome = _outcome_text(client.out, update)
+            raise lastgood.Conflict(f"update {update_id} ({update.label}) {outcome}") from None
 
     return client.run(find_and_end)
 
@@ -198,7 +199,7 @@ async def _newest_with_label(store: lastgood.Store, label: str) -> lastgood.Upda
     return matches[0]
 
 
-async def _find_open_update(store: lastgood.Store, name: str) -> int:
+async def _find_open_update(out: Output, store: lastgood.Store, name: str) -> int:
     """Returns the ID of the open update that covers the space `name`, or else of the one with that label."""
     space_updates: list[lastgood.Update] = []
     if is_space_name(name):
@@ -213,7 +214,7 @@ async def _find_open_update(store: lastgood.Store, name: str) -> int:
         or await _updates_covering_new_space(store, name, recent_updates)
     )
     if not matches:
-        hint = _last_outcome_hint(space_updates or labelled_updates)
+        hint = _last_outcome_hint(out, space_updates or labelled_updates)
         raise lastgood.NotFound(f"no update is open for space {name!r} or with that label{hint}")
     if len(matches) > 1:
         raise lastgood.Conflict(f"{len(matches)} open updates have the label {name!r}; specify one by ID")
@@ -267,33 +268,37 @@ def _covers_any(update: lastgood.Update, spaces: Sequence[str], prefix: str | No
     return prefix is not None and (prefix.startswith(update.prefix) or update.prefix.startswith(prefix))
 
 
-def _last_outcome_hint(updates: list[lastgood.Update]) -> str:
+def _last_outcome_hint(out: Output, updates: list[lastgood.Update]) -> str:
     """Describes how the newest of these updates ended, because the user most likely meant that one."""
     if not updates:
         return ""
     newest = updates[0]
-    return f"; the last one, {newest.id} ({newest.label}), {_outcome_text(newest)}"
+    return f"; the last one, {newest.id} ({newest.label}), {_outcome_text(out, newest)}"
 
 
-def _outcome_text(update: lastgood.Update) -> str:
+def _outcome_text(out: Output, update: lastgood.Update) -> str:
     """Describes how an update ended and how to reverse that, for a user who confirms or aborts too late."""
     if update.state == "confirmed":
         service = _release_service(update)
         command = f"rollback --update {update.id}" if service is None else f"route rollback {service} --spaces"
         return f"was confirmed at {format_moment(update.ended)}: `lastgood {command}` rolls it back"
-    undo_commands = _undo_commands(update)
+    undo_commands = _undo_commands(out, update)
     undo_hint = f": `{undo_commands[0]}` restores its writes" if len(undo_commands) == 1 else ""
     return f"is {update.state}, its spaces rolled back at {format_moment(update.ended)}{undo_hint}"
 
 
-def _undo_commands(update: lastgood.Update) -> list[str]:
+def _undo_commands(out: Output, update: lastgood.Update) -> list[str]:
     """Returns the commands that undo the rollback of an update. A release has none, because it is rerun instead."""
     if update.state not in ("aborted", "expired") or update.ended is None or _release_service(update) is not None:
         return []
     if update.prefix is not UNSET:
         time_before_rollback = time_text(datetime.fromisoformat(update.ended) - timedelta(milliseconds=1))
         return [f"lastgood rollback --prefix {shell_quote(update.prefix)} {time_before_rollback}"]
-    return [f"lastgood rollback {part.space} {part.rollback.left_snapshot}" for part in update.spaces if part.rollback]
+    return [
+        out.rollback_command(part.space, out.snapshot(part.rollback.left_snapshot))
+        for part in update.spaces
+        if part.rollback
+    ]
 
 
 def _release_service(update: lastgood.Update) -> str | None:
@@ -347,7 +352,7 @@ def _print_change(out: Output, update: lastgood.Update) -> None:
 
 
 def _print_undo(out: Output, update: lastgood.Update) -> None:
-    undo_commands = _undo_commands(update)
+    undo_commands = _undo_commands(out, update)
     if out.terminal and len(undo_commands) > SPACES_SHOWN_MAX:
         out.say(f"undo it: {undo_commands[0]}")
         out.say(f"for the other spaces, use LEFT SNAPSHOT from `lastgood update show {update.id}`")

@@ -23,8 +23,8 @@ from lastgood.memento.frame import looks_like_memento
 from lastgood.memento.placing import has_state_magic
 from lastgood.space import READ_BYTES_MAX
 from lastgood_server.tools.cli.argument_types import MOMENT, NON_NEGATIVE, SNAPSHOT, SPACE, SPACE_AT, with_moment
-from lastgood_server.tools.cli.client import Client, client_options
-from lastgood_server.tools.cli.output import print_to_stderr, shell_quote, size_text
+from lastgood_server.tools.cli.client import Client, client_options, if_version_option
+from lastgood_server.tools.cli.output import Output, print_to_stderr, shell_quote, size_text, warn
 from lastgood_server.tools.cli.rollbacks.update import warn_of_open_updates
 
 _JSON_BYTES_MAX: Final = 16 * 1024 * 1024
@@ -39,7 +39,7 @@ _STDOUT_PATHS: Final = (Path("-"), Path("/dev/stdout"))
 @click.argument("space", type=SPACE)
 @click.argument("file", type=click.File("rb"))
 @click.option("--offset", type=NON_NEGATIVE, required=True, help="Byte offset to write at.")
-@click.option("--if-lvc", type=NON_NEGATIVE, default=None, help="Refuse unless the space is at this version (LVC).")
+@if_version_option
 @client_options
 def write(client: Client, space: str, file: BinaryIO, offset: int, if_lvc: int | None) -> None:
     """Write a file (or - for stdin) to a space in one transaction. Returns once a quorum has stored it on disk."""
@@ -59,10 +59,11 @@ def write(client: Client, space: str, file: BinaryIO, offset: int, if_lvc: int |
         return await handle.write(offset, data), had_state
 
     response, had_state = client.run(write_data)
-    client.out.line(response, f"wrote {len(data)} bytes at {offset}: lvc {response.lvc}, epoch {response.epoch}")
+    version = client.out.version_in_prose(response.lvc)
+    client.out.line(response, f"wrote {len(data)} bytes at {offset}: {version}, epoch {response.epoch}")
     writes_state = offset == 0 and _begins_like_state(data)
     if had_state and not writes_state:
-        _warn_of_overwritten_state(space, undo_moment=f"lvc:{response.lvc - 1}")
+        _warn_of_overwritten_state(client.out, space, undo_moment=client.out.version(response.lvc - 1))
 
 
 def _begins_like_state(content: bytes) -> bool:
@@ -76,15 +77,15 @@ async def _holds_state(handle: lastgood.Space) -> bool:
         return False
 
 
-def _warn_of_overwritten_state(space: str, *, undo_moment: str) -> None:
+def _warn_of_overwritten_state(out: Output, space: str, *, undo_moment: str) -> None:
     print_to_stderr(f"warning: raw bytes were written over the saved state of {space}, so loading it may now fail.")
-    click.echo(f"To undo this:\n  lastgood rollback {shell_quote(space)} {undo_moment}", err=True)
-    click.echo(f"To save a JSON file as the state:\n  lastgood state set {shell_quote(space)} FILE", err=True)
+    click.echo(f"To undo this:\n  {out.rollback_command(shell_quote(space), undo_moment)}", err=True)
+    click.echo(f"To save a JSON file as the state:\n  lastgood put {shell_quote(space)} FILE", err=True)
 
 
 @click.command(
-    epilog="\b\nExample:\n  lastgood read room-17 --offset 0 --length 16 | xxd\n  "
-    "lastgood read room-17 --snapshot @v2.3.0 -o old.bin"
+    epilog="\b\nExample:\n  lastgood read terrain --offset 0 --length 16 | xxd\n  "
+    "lastgood read terrain --at v2.3.0 -o old.bin"
 )
 @click.argument("source", metavar="SPACE[@MOMENT]", type=SPACE_AT)
 @click.option("--offset", type=NON_NEGATIVE, default=0, help="Byte offset to read from.")
@@ -96,7 +97,7 @@ def _warn_of_overwritten_state(space: str, *, undo_moment: str) -> None:
     "moment",
     type=MOMENT,
     default=None,
-    help="Read the state at this moment, such as 14:05, '5m ago' or lvc:17.",
+    help="Read the state at this moment, such as 14:05, '5m ago' or version:17.",
 )
 @click.option("-o", "--output", type=click.Path(dir_okay=False, path_type=Path), default=None, help="Write to a file.")
 @client_options
@@ -184,12 +185,12 @@ async def _read_chunks(
 @click.option("--create", is_flag=True, hidden=True)  # has no effect, because a missing space is always created
 @client_options
 def import_(client: Client, space: str, file: Path, create: bool) -> None:
-    """Replace the content of a space with a file (or - for stdin). Creates the space if needed.
+    """Replace the raw bytes of a space with a file (or - for stdin). Creates the space if needed.
 
     The content is replaced atomically when the upload is complete. A SQLite database may remain in use, because the
     import takes a consistent copy that includes its write-ahead log. The old content is kept as a snapshot.
 
-    The file is stored as raw bytes. To save JSON as a state, use `lastgood state set`.
+    The file is stored as raw bytes. To save JSON as a state, use `lastgood put`.
     """
     path = Path("/dev/stdin") if str(file) == "-" else file
 
@@ -207,12 +208,15 @@ def import_(client: Client, space: str, file: Path, create: bool) -> None:
 
     outcome, has_lost_state = client.run(import_content)
     text = (
-        f"imported {outcome.bytes} bytes ({size_text(outcome.bytes)}) into {space}: lvc {outcome.lvc}; "
-        f"the state before is lvc {outcome.rollback_lvc}, snapshot {outcome.snapshot}"
+        f"imported {outcome.bytes} bytes ({size_text(outcome.bytes)}) into {space}: "
+        f"{client.out.version_in_prose(outcome.lvc)}; "
+        f"the state before is {client.out.version_in_prose(outcome.rollback_lvc)}, snapshot {outcome.snapshot}"
     )
     client.out.line(outcome, text)
     if has_lost_state:
-        _warn_of_overwritten_state(space, undo_moment=str(outcome.snapshot))
+        _warn_of_overwritten_state(client.out, space, undo_moment=client.out.snapshot(outcome.snapshot))
+    elif file.suffix == ".json" and client.out.terminal:
+        print_to_stderr("The file was stored as raw bytes. To save it as a state, use `lastgood put`.")
 
 
 @click.command(
@@ -222,9 +226,11 @@ def import_(client: Client, space: str, file: Path, create: bool) -> None:
 @click.argument("file", type=click.Path(dir_okay=False, allow_dash=True, path_type=Path))
 @client_options
 def export(client: Client, source: tuple[str, str | None], file: Path) -> None:
-    """Export the current or a past state of a space to a file (or - for stdout).
+    """Write the current or past raw bytes of a space, such as a SQLite database, to a file (or - for stdout).
 
     The export is consistent as of a single moment. The file appears only when it is complete.
+
+    A saved state is exported in its internal format. To get it as JSON, use `lastgood get`.
     """
     space, moment = source
     to_stdout = file in _STDOUT_PATHS
@@ -243,11 +249,16 @@ def export(client: Client, source: tuple[str, str | None], file: Path) -> None:
             return await handle.export_file(file, snapshot=moment, progress=progress)
 
     outcome = client.run(export_content)
-    text = f"exported {outcome.bytes} bytes ({size_text(outcome.bytes)}) of {space} at lvc {outcome.lvc}"
+    version = client.out.version_in_prose(outcome.lvc)
+    text = f"exported {outcome.bytes} bytes ({size_text(outcome.bytes)}) of {space} at {version}"
     if to_stdout:
         click.echo(text, err=True)
     else:
         client.out.line(outcome, f"{text} to {file}")
+    if file.suffix == ".json" and file.is_file():
+        with file.open("rb") as exported_file:
+            if _begins_like_state(exported_file.read(_MAGIC_BYTES)):
+                warn(f"{file} contains the internal format of a state. For JSON, use `lastgood get {space}`.")
 
 
 async def _export_to_stdout(handle: lastgood.Space, moment: str | None) -> lastgood.Exported:

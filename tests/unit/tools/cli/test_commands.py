@@ -42,14 +42,14 @@ def test_help_shows_an_untruncated_summary_of_every_command(run: Run) -> None:
 
 
 def test_mistyped_command_gets_a_suggestion(run: Run) -> None:
-    assert "Did you mean 'snapshot'?" in run("snapshots", "list").err
+    assert "Did you mean 'snapshot'?" in run("snapshto", "list").err
     assert "Did you mean" not in run("xyzzy").err
     assert "after the command" in run("--endpoints", "127.0.0.1", "status").err
 
 
 def test_commands_accept_the_json_option() -> None:
     for path, command in walk(cli):
-        if not isinstance(command, click.Group) and path and path[0] not in ("chaos", "demo"):
+        if not isinstance(command, click.Group) and path and path[0] not in ("chaos", "demo", "help"):
             assert any(option.name == "as_json" for option in command.params), path
 
 

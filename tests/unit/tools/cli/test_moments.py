@@ -70,3 +70,33 @@ def test_to_applies_to_the_selected_spaces(run, monkeypatch, arguments, prefix, 
         )
     assert run("rollback", "--to", "good", *arguments.split(), input=b"cave\nhall\n").code == 0
     assert calls == [(prefix, names, "@good")]
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "read cave@{}",
+        "read cave --at {}",
+        "export cave@{} -",
+        "rollback cave {} --dry-run --json",
+        "rollback cave --to {} --dry-run --json",
+    ],
+)
+@pytest.mark.parametrize(("moment", "released_moment"), [("snapshot:1", "1"), ("version:1", "lvc:1")])
+def test_numbered_moment_equals_its_released_spelling(run, cave, command, moment, released_moment):
+    result = run(*command.format(moment).split())
+    expected = run(*command.format(released_moment).split())
+    assert (result.code, result.out) == (0, expected.out)
+
+
+@pytest.mark.parametrize("command", ["snapshot show cave {}", "snapshot show cave@{}", "snapshot diff cave {}"])
+def test_snapshot_commands_accept_a_numbered_snapshot_but_no_version(run, cave, command):
+    result = run(*command.format("snapshot:1").split())
+    assert (result.code, result.out) == (0, run(*command.format("1").split()).out)
+    assert run(*command.format("version:1").split()).code != 0
+
+
+def test_label_takes_precedence_over_a_numbered_moment(run, cave):
+    run("snapshot", "create", "cave", "--label", "version:1")
+    assert run("read", "cave@version:1").text == "3rd"
+    assert run("snapshot", "show", "cave@version:1", "--json").json["id"] == 2
