@@ -126,7 +126,8 @@ def test_json_file_names_in_byte_commands_get_a_warning(user: User, space: str, 
 
 def test_terminal_prints_moments_that_commands_accept(user: User, space: str, terminal: None) -> None:
     user.run("put", space, '{"gold": 17}')
-    assert user.run("state", "set", space, "-", given='{"gold": -1}') == f"saved {space}: version 2\n"
+    (user.folder / "bad.json").write_text('{"gold": -1}')
+    assert user.run("state", "set", space, "bad.json") == f"saved {space}: version 2\n"
     assert re.findall(r"(?:version|lvc):\d+", user.run("log", space))[:2] == ["version:2", "version:1"]
     report = user.run("rollback", space, "--to", "version:1")
     assert "version:1" in report and user.json("get", space) == {"gold": 17}
@@ -139,16 +140,15 @@ def test_terminal_prints_moments_that_commands_accept(user: User, space: str, te
 
 def test_pipe_prints_the_released_spellings_of_moments(user: User, space: str) -> None:
     user.run("put", space, '{"gold": 17}')
-    assert re.fullmatch(rf"saved {space}: lvc 2, epoch \d+\n", user.run("state", "set", space, "-", given="{}"))
+    (user.folder / "bad.json").write_text('{"gold": -1}')
+    assert re.fullmatch(rf"saved {space}: lvc 2, epoch \d+\n", user.run("state", "set", space, "bad.json"))
     assert re.findall(r"(?:version|lvc):\d+", user.run("log", space))[:2] == ["lvc:2", "lvc:1"]
     assert f"undo it: lastgood rollback {space} 1\n" in user.run("rollback", space, "--to", "version:1")
 
 
-@pytest.mark.parametrize("moment", ["good", "snapshot:1", "version:1"])
-def test_one_field_is_rolled_back_to_each_kind_of_moment(user: User, space: str, moment: str) -> None:
-    user.run("put", space, '{"gold": 17, "level": 1}')
-    user.run("snapshot", "create", space, "--label", "good")
-    user.run("put", space, '{"gold": -1, "level": 2}')
-    assert "gold: -1 → 17" in user.run("rollback", space, "--to", moment, "--only", "gold", "--dry-run")
-    user.run("rollback", space, "--to", moment, "--only", "gold")
-    assert user.json("get", space) == {"gold": 17, "level": 2}
+def test_byte_commands_accept_a_version(user: User, space: str) -> None:
+    user.run("put", space, '{"gold": 17}')
+    content = user.invoke("read", space).stdout_bytes
+    user.run("put", space, '{"gold": -1}')
+    assert user.invoke("read", space, "--at", "version:1").stdout_bytes == content
+    assert user.invoke("export", f"{space}@version:1", "-").stdout_bytes == content

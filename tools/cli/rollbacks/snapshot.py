@@ -21,7 +21,10 @@ from lastgood_server.tools.cli.rollbacks.update import warn_of_open_updates
 
 @click.group(epilog="\b\nExample:\n  lastgood snapshot create room-17 --label v2.3.0")
 def snapshot() -> None:
-    """Create, list, show, restore, compare, pin and delete snapshots."""
+    """Create, list, show, restore, compare, pin and delete snapshots.
+
+    A SNAPSHOT is a label, or an ID such as snapshot:2.
+    """
 
 
 @snapshot.command(
@@ -35,7 +38,7 @@ def snapshot() -> None:
     "--label",
     type=LABEL,
     default=None,
-    help="Label for the snapshot. @LABEL refers to the newest snapshot with that label.",
+    help="Label for the snapshot. It refers to the newest snapshot that has it.",
 )
 @click.option(
     "--kind",
@@ -128,12 +131,12 @@ def list_(
         warn(f"the list was truncated by --limit {limit}; there are more snapshots")
 
 
-@snapshot.command("show", epilog="\b\nExample:\n  lastgood snapshot show room-17 @v2.3.0")
+@snapshot.command("show", epilog="\b\nExample:\n  lastgood snapshot show room-17 v2.3.0")
 @click.argument("space_at", metavar="SPACE", type=SPACE_AT)
-@click.argument("ref", metavar="ID|@LABEL", type=SNAPSHOT, required=False)
+@click.argument("ref", metavar="SNAPSHOT", type=SNAPSHOT, required=False)
 @client_options
 def show(client: Client, space_at: tuple[str, str | None], ref: str | None) -> None:
-    """Show one snapshot. `room-17@2` and `room-17 2` mean the same."""
+    """Show one snapshot. `room-17@good` and `room-17 good` mean the same."""
     space, ref = _select_snapshot(space_at, ref)
     snapshot = client.run_on_space(space, lambda handle: handle.get_snapshot(ref))
     client.out.document(snapshot, lambda: _print_snapshot(client.out, snapshot))
@@ -141,7 +144,7 @@ def show(client: Client, space_at: tuple[str, str | None], ref: str | None) -> N
 
 @snapshot.command("restore", epilog="\b\nExample:\n  lastgood snapshot restore room-17 good")
 @click.argument("space_at", metavar="SPACE", type=SPACE_AT)
-@click.argument("ref", metavar="ID|@LABEL", type=SNAPSHOT, required=False)
+@click.argument("ref", metavar="SNAPSHOT", type=SNAPSHOT, required=False)
 @click.option("--dry-run", is_flag=True, help="Only show what would change.")
 @click.option("--reason", default=None, help="Reason to record in the event.")
 @client_options
@@ -153,10 +156,10 @@ def restore(
     roll_back_space(client, space, ref, reason=reason, dry_run=dry_run)
 
 
-@snapshot.command("diff", epilog="\b\nExample:\n  lastgood snapshot diff room-17 @v2.3.0 live")
+@snapshot.command("diff", epilog="\b\nExample:\n  lastgood snapshot diff room-17 v2.3.0 live")
 @click.argument("space_at", metavar="SPACE", type=SPACE_AT)
-@click.argument("from_ref", metavar="ID|@LABEL", required=False)
-@click.argument("to_ref", metavar="[ID|@LABEL|live]", required=False)
+@click.argument("from_ref", metavar="SNAPSHOT", required=False)
+@click.argument("to_ref", metavar="[SNAPSHOT|live]", required=False)
 @client_options
 def diff(client: Client, space_at: tuple[str, str | None], from_ref: str | None, to_ref: str | None) -> None:
     """Show which pages differ between two snapshots, or between one and the live space."""
@@ -174,9 +177,9 @@ def diff(client: Client, space_at: tuple[str, str | None], from_ref: str | None,
     client.out.document(page_diff, print_text)
 
 
-@snapshot.command("pin", epilog="\b\nExample:\n  lastgood snapshot pin room-17 @v2.3.0 --holder release-notes")
+@snapshot.command("pin", epilog="\b\nExample:\n  lastgood snapshot pin room-17 v2.3.0 --holder release-notes")
 @click.argument("space_at", metavar="SPACE", type=SPACE_AT)
-@click.argument("ref", metavar="ID|@LABEL", type=SNAPSHOT, required=False)
+@click.argument("ref", metavar="SNAPSHOT", type=SNAPSHOT, required=False)
 @click.option("--holder", default="default", show_default=True, help="Name of the pin; each holder removes its own.")
 @client_options
 def pin(client: Client, space_at: tuple[str, str | None], ref: str | None, holder: str) -> None:
@@ -190,7 +193,7 @@ def pin(client: Client, space_at: tuple[str, str | None], ref: str | None, holde
 
 _removal_options = combine_options(
     click.argument("space_at", metavar="[SPACE]", type=SPACE_AT, required=False),
-    click.argument("ref", metavar="[ID|@LABEL]", type=SNAPSHOT, required=False),
+    click.argument("ref", metavar="[SNAPSHOT]", type=SNAPSHOT, required=False),
     click.option("--prefix", default=None, help="With --label: select the spaces with this prefix."),
     click.option("--label", default=None, help="With --prefix: select all snapshots with this label."),
     click.option("--dry-run", is_flag=True, help="Show what would change, without changing anything."),
@@ -199,7 +202,7 @@ _removal_options = combine_options(
 
 @snapshot.command(
     "unpin",
-    epilog="\b\nExample:\n  lastgood snapshot unpin room-17 @v2.3.0 --holder release-notes\n  "
+    epilog="\b\nExample:\n  lastgood snapshot unpin room-17 v2.3.0 --holder release-notes\n  "
     "lastgood snapshot unpin --prefix room- --label friday",
 )
 @_removal_options
@@ -229,7 +232,7 @@ def unpin(client: Client, holder: str, dry_run: bool, **selection: Any) -> None:
 
 @snapshot.command(
     "delete",
-    epilog="\b\nExample:\n  lastgood snapshot delete room-17 12\n  "
+    epilog="\b\nExample:\n  lastgood snapshot delete room-17 snapshot:12\n  "
     "lastgood snapshot delete --prefix room- --label friday --dry-run",
 )
 @_removal_options
@@ -254,7 +257,8 @@ def delete(client: Client, dry_run: bool, **selection: Any) -> None:
         return f"; `{command}` can still restore that state" if is_in_undo_log else ""
 
     restore_hint = client.run_on_space(space, delete_snapshot)
-    client.out.line({"space": space, "deleted": ref}, f"deleted snapshot {ref} of {space}{restore_hint}")
+    name = ref.removeprefix("snapshot:")
+    client.out.line({"space": space, "deleted": name}, f"deleted snapshot {name} of {space}{restore_hint}")
 
 
 def _select_snapshot(space_at: tuple[str, str | None], ref: str | None) -> tuple[str, str]:

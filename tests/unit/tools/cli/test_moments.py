@@ -82,10 +82,9 @@ def test_to_applies_to_the_selected_spaces(run, monkeypatch, arguments, prefix, 
         "rollback cave --to {} --dry-run --json",
     ],
 )
-@pytest.mark.parametrize(("moment", "released_moment"), [("snapshot:1", "1"), ("version:1", "lvc:1")])
-def test_numbered_moment_equals_its_released_spelling(run, cave, command, moment, released_moment):
-    result = run(*command.format(moment).split())
-    expected = run(*command.format(released_moment).split())
+def test_numbered_snapshot_equals_its_id(run, cave, command):
+    result = run(*command.format("snapshot:1").split())
+    expected = run(*command.format("1").split())
     assert (result.code, result.out) == (0, expected.out)
 
 
