@@ -143,7 +143,8 @@ def list_by_default(root: click.Group, context: click.Context, arguments: Sequen
     """Reads a plural on its own, such as `snapshots` or `members --json`, as a request for a list."""
     word, *options = arguments
     is_plural = word.endswith("s") and len(_spellings(word)) > 1
-    if not is_plural or _leading_words(options) or {"-h", "--help"} & {*options}:
+    asks_for_commands = context.resilient_parsing or bool({"-h", "--help"} & {*options})  # completion or help
+    if not is_plural or asks_for_commands or _leading_words(options):
         return list(arguments)
     group = root.get_command(context, _find_command(root, context, word) or "")
     has_list = isinstance(group, click.Group) and "list" in group.commands

@@ -244,7 +244,7 @@ def test_log_without_a_path_shows_differences_on_a_terminal(user: User, space: s
     assert [line.split()[3][:9] for line in user.run("log", space).splitlines()] == ['{"board":'] * 3
     monkeypatch.setattr(Output, "terminal", property(lambda _: True, lambda *_: None), raising=False)
     lines = user.run("log", space).splitlines()
-    assert [line.split()[2] for line in lines[::2]] == ["lvc:3", "lvc:2", "lvc:1"]
+    assert [line.split()[2] for line in lines[::2]] == ["version:3", "version:2", "version:1"]
     assert lines[1:4:2] == ["  gold: 25 → -5", "  gold: 20 → 25"]
     for limit in (1, 2, 3):
         assert user.run("log", space, "--limit", str(limit)).splitlines() == lines[: 2 * limit]

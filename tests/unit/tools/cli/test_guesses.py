@@ -7,6 +7,7 @@ import shlex
 
 import click
 import pytest
+from click.shell_completion import ShellComplete
 from click.testing import CliRunner, _NamedTextIOWrapper
 
 from lastgood_server.tools.cli.guesses import _SUGGESTIONS
@@ -187,6 +188,12 @@ def test_help_fits_on_a_terminal_and_full_help_begins_with_the_same_commands(ter
 
 def test_piped_help_lists_all_commands():
     assert listed_commands(invoke("--help").stdout) == cli.list_commands(click.Context(cli))
+
+
+def test_plural_still_offers_the_commands_of_its_group():
+    completions = ShellComplete(cli, {}, "lastgood", "_LASTGOOD_COMPLETE").get_completions(["members"], "re")
+    assert [completion.value for completion in completions] == ["remove"]
+    assert "remove" in invoke("members --help").stdout
 
 
 def test_help_command_shows_the_help_of_a_command():
