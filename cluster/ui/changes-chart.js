@@ -9,6 +9,7 @@ const HEIGHT = 102;
 const AXIS_Y = 80;
 const BARS_TOP_Y = 16;
 const BAR_HEIGHT_MIN = 2;
+const MARK_PX = 8;
 const SCALE_WIDTH = 40;
 const SEPARATED_BAR_PX = 4;  // wider bars have a gap between them
 const START_NOTE_PX = 260;  // the width of the note about the first sample
@@ -55,7 +56,7 @@ function Bars({ samples, x, y }) {
 }
 
 /**
- * Draws the number of changes, with a dot for each of the history `entries`.
+ * Draws the number of changes, with a mark for each of the history `entries`.
  * - `programs` is the response of `usePrograms`, which has the counts of a whole week.
  * - `since` and `until` delimit the selected period in milliseconds, if there is one.
  * - `onSelect(from, to)` is called when the user selects another period.
@@ -77,7 +78,7 @@ export function ChangesChart({ entries, programs, since, until, onSelect }) {
   const scaleTop = scaleTopFor(Math.max(0, ...visibleSamples.map(({ changes }) => changes)));
   const y = (changes) => AXIS_Y - (AXIS_Y - BARS_TOP_Y) * changes / scaleTop;
   const gridValues = [scaleTop / 2, scaleTop];
-  // Faults and rollbacks are drawn last, so that other dots do not cover them.
+  // Faults and rollbacks are drawn last, so that other marks do not cover them.
   const markedEntries = entries.filter((entry) => x(entry.at) > 0).sort((a, b) => markRank(a) - markRank(b));
   const firstSampleX = samples.length > 0 ? x(samples[0].at) : 0;
   return html`
@@ -104,8 +105,9 @@ export function ChangesChart({ entries, programs, since, until, onSelect }) {
           <${Bars} samples=${samples} x=${x} y=${y} />
           <line class="floor" x1="0" x2=${width} y1=${AXIS_Y} y2=${AXIS_Y} />
           ${markedEntries.map((entry) => html`
-            <circle class=${`is-${entry.state}`} cx=${Math.min(width - 4, x(entry.at))} cy="6" r="4">
-              <title>${activityTitle(entry)}</title></circle>`)}
+            <rect class=${`entry is-${entry.state}`} x=${Math.min(width - MARK_PX, x(entry.at) - MARK_PX / 2)} y="2"
+              width=${MARK_PX} height=${MARK_PX} rx=${entry.state === "back" ? 1 : MARK_PX / 2}>
+              <title>${activityTitle(entry)}</title></rect>`)}
           ${firstSampleX > START_NOTE_PX && html`
             <text x="4" y=${AXIS_Y - 6}>This node has no counts before ${formatTime(samples[0].at)}.</text>`}
           ${hoverOverlay}

@@ -30,7 +30,7 @@ const targetTime = ({ to }) => /^\d{4}-/.test(to) ? to : null;
 /** Where the restored values of a space come from. */
 function describeOrigin({ versions, at, lvc }) {
   if (versions) return `from ${versions} versions`;
-  return at ? `as of ${formatExactTime(at, clock.now())} (lvc:${lvc})` : `lvc:${lvc}`;
+  return at ? `as of ${formatExactTime(at, clock.now())} (version:${lvc})` : `version:${lvc}`;
 }
 
 /** Warns that a field rollback may include valid values. */
@@ -170,8 +170,8 @@ export function SelectiveRollbackDialog({ prefix = "", names, since = "", by = "
             onChange=${() => setTargetKind("good")} />${" "}
             each to its own last good state</label>
           <label><input type="radio" name="back" checked=${!targetsLastGood} onChange=${() => setTargetKind("time")} /> all to${" "}
-            <input name="to" defaultValue=${formatTimeInput(since, clock.now())} size="12" aria-label="Moment"
-              autocomplete="off" placeholder="10:15"
+            <input name="to" defaultValue=${formatTimeInput(since, clock.now())} size="14" aria-label="Moment"
+              autocomplete="off" placeholder="10:15 or a label"
               disabled=${!!targetsLastGood} required=${!targetsLastGood} /></label>
         </div>
       </fieldset></details>

@@ -82,7 +82,7 @@ function Route({ route, updates, reload }) {
       onPauseChange=${(pauseReason) => commit(pauseReason ?? "goes on", pauseSteps(route, pauseReason))} />`}
     <${ErrorMessage} problem=${problem}>${problem && ERROR_HINTS[problem.isOutcomeUnknown ? "open" : problem.code]}<//>
     <div class="wide"><table>
-      <thead><tr><th>Rule</th><th>Users</th><th>Program version</th></tr></thead>
+      <thead><tr><th>Rule</th><th>Users</th><th>Deploy</th></tr></thead>
       <tbody>
         ${cohorts.map(({ name, match, target }) => html`<tr key=${name}>
           <th scope="row">${name}</th><td>${match.attr} in ${match.in.join(", ")}</td><td>${target}</td></tr>`)}

@@ -126,7 +126,7 @@ async function lookUpMoment({ name, created }, requested, signal) {
   const { lvc, at, size: bytes } = await get(spacePath(name, `/moment?${new URLSearchParams({ at: moment })}`), signal);
   // A time refers to the space that had this name then. If that was an earlier space, its version number does not apply
   // to this one.
-  const isTime = !/^(lvc:|@|update:|\d+$)/.test(moment);
+  const isTime = !/^(lvc:|version:|snapshot:|@|update:|\d+$)/.test(moment);
   if (isTime && Date.parse(at ?? moment) < Date.parse(created)) {
     throw Object.assign(new Error("Another space had this name then."), { isOtherSpace: true });
   }

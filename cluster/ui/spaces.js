@@ -28,8 +28,8 @@ function SortableHeader({ column, sort, onSort, kind, children }) {
 
 const EmptyMessage = ({ text }) => text
   ? html`<p class="dim">No space has “${text}” in its name.</p>`
-  : html`<p>There are no spaces yet. Create one with <code>lastgood space create lobby</code>, or from Python with${" "}
-      <code>await store.space("lobby", create=True)</code>.</p>`;
+  : html`<p>There are no spaces yet. Create one with <code>lastgood put lobby '{"gold": 60}'</code>, or from Python with${" "}
+      <code>await store.put("lobby", {"gold": 60})</code>.</p>`;
 
 /** Selects all results of a search for a rollback: by `{prefix}` if all names begin with the text, or by `{names}`. */
 async function loadRollbackScope(text) {

@@ -19,7 +19,7 @@ from tests.system import bad_deploy, browser
 
 FOLDER = Path(__file__).resolve().parents[2] / "docs" / "images"
 COLOURS = 256  # enough for a page without photos, in a third of the bytes
-WIDE, PHONE = (1440, 900), (390, 760)
+WIDE, PHONE = (1440, 884), (390, 760)
 PAUSE_S = 1.3  # between batches of saves, so that the incident fills most of the start page's ten minutes
 
 
@@ -35,7 +35,7 @@ async def take(page, url, file, size, scheme):
     await asyncio.sleep(1)  # for scrolling
     await page.until("document.querySelector('.live:not(.off)') && true")
     picture = Image.open(io.BytesIO(base64.b64decode(await page.screenshot()))).convert("RGB")
-    picture.quantize(COLOURS, dither=Image.Dither.NONE).save(file, optimize=True)
+    picture.quantize(COLOURS, Image.Quantize.MAXCOVERAGE, dither=Image.Dither.NONE).save(file, optimize=True)
     print(file, file.stat().st_size, "bytes")
 
 
