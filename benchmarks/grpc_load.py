@@ -10,6 +10,7 @@ import asyncio
 import struct
 import time
 from collections.abc import Callable
+from functools import partial
 from typing import cast
 
 _PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
@@ -17,6 +18,8 @@ _FRAME_BYTES_MAX = 16384
 _DATA, _HEADERS, _RESET, _SETTINGS, _PING, _WINDOW_UPDATE = 0, 1, 3, 4, 6, 8
 _WINDOW_BYTES, _WINDOW_SETTING = 65535, 4  # at first, of the connection and of each stream
 _END_STREAM, _END_HEADERS, _ACK = 1, 4, 1
+_LENGTH_DELIMITED = 2  # a wire type of protobuf
+_MESSAGE_PREFIX_BYTES = 5  # the compression flag and the length
 _KIND_FLAGS_STREAM = struct.Struct(">BBI").unpack_from
 
 
@@ -34,6 +37,31 @@ def message(*fields: bytes) -> bytes:
     return b"".join(_varint(at << 3 | 2) + _varint(len(value)) + value for at, value in enumerate(fields, 1))
 
 
+def _read_varint(encoded: bytes, offset: int) -> tuple[int, int]:
+    """Returns the number at `offset`, and the offset after it."""
+    number = shift = 0
+    while True:
+        byte = encoded[offset]
+        offset += 1
+        number |= (byte & 127) << shift
+        shift += 7
+        if byte < 128:
+            return number, offset
+
+
+def bytes_field(encoded: bytes, field_number: int) -> bytes:
+    """Returns a field of a protobuf message that contains only varints and byte strings. Raises KeyError."""
+    offset = 0
+    while offset < len(encoded):
+        tag, offset = _read_varint(encoded, offset)
+        value_or_length, offset = _read_varint(encoded, offset)
+        if tag & 7 == _LENGTH_DELIMITED:
+            if tag >> 3 == field_number:
+                return encoded[offset : offset + value_or_length]
+            offset += value_or_length
+    raise KeyError(f"the message has no field {field_number}")
+
+
 def _frame(kind: int, flags: int, stream: int, payload: bytes = b"") -> bytes:
     return struct.pack(">I", len(payload))[1:] + bytes((kind, flags)) + struct.pack(">I", stream) + payload
 
@@ -49,9 +77,18 @@ def _headers(path: str) -> bytes:
 
 
 class Connection(asyncio.Protocol):
-    """Sends the next request when the last one is answered, until `end`."""
+    """Sends the next request when the last one is answered, until `end`. `decode` receives each response message."""
 
-    def __init__(self, path: str, make: Callable[[], bytes], end: float, ended: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        path: str,
+        make: Callable[[], bytes],
+        end: float,
+        ended: Callable[[], None],
+        decode: Callable[[bytes], object] | None = None,
+    ) -> None:
+        self._decode = decode
+        self._payloads: list[bytes] = []  # of the present response, if it is to be decoded
         self.times: list[float] = []
         self.ended_at: list[float] = []  # when each of them ended, of time.perf_counter()
         self.errors = 0
@@ -83,6 +120,7 @@ class Connection(asyncio.Protocol):
             return
         self._stream += 2
         self._got_message = False
+        self._payloads.clear()
         body = self._make()
         self._unsent, self._stream_credit = b"\0" + struct.pack(">I", len(body)) + body, 0
         self._asked = time.perf_counter()
@@ -140,8 +178,12 @@ class Connection(asyncio.Protocol):
             self._send()
         elif kind in (_DATA, _HEADERS):
             self._got_message = self._got_message or (kind == _DATA and bool(payload))
+            if kind == _DATA and self._decode is not None:
+                self._payloads.append(payload)
             if flags & _END_STREAM:
                 if self._got_message:
+                    if self._decode is not None:
+                        self._decode(b"".join(self._payloads)[_MESSAGE_PREFIX_BYTES:])
                     self.ended_at.append(time.perf_counter())
                     self.times.append(self.ended_at[-1] - self._asked)
                 else:
@@ -150,7 +192,12 @@ class Connection(asyncio.Protocol):
 
 
 async def load(
-    port: int, clients: int, seconds: float, path: str, make: Callable[[], bytes]
+    port: int,
+    clients: int,
+    seconds: float,
+    path: str,
+    make: Callable[[], bytes],
+    decode: Callable[[bytes], object] | None = None,
 ) -> tuple[float, list[float], int]:
     """`clients` connections with one call in flight each: rate a second, every call's seconds, errors."""
     loop = asyncio.get_running_loop()
@@ -164,10 +211,8 @@ async def load(
             all_ended.set_result(None)
 
     begun = time.perf_counter()
-    made = [
-        (await loop.create_connection(lambda: Connection(path, make, begun + seconds, ended), "127.0.0.1", port))[1]
-        for _ in range(clients)
-    ]
+    connect = partial(Connection, path, make, begun + seconds, ended, decode)
+    made = [(await loop.create_connection(connect, "127.0.0.1", port))[1] for _ in range(clients)]
     await asyncio.wait_for(all_ended, seconds + 20)
     took = time.perf_counter() - begun
     times = [one for connection in made for one in connection.times]
