@@ -200,7 +200,7 @@ def languages(page: Path) -> list[str]:
 def reading_order() -> list[Path]:
     """Pages with examples: the README, those of the manual as its index lists them, then all others."""
     index = (ROOT / "docs/README.md").read_text(encoding="utf-8")
-    listed = [(ROOT / "docs" / name).resolve() for name in re.findall(r"\]\(([^)]+)\)", index)]
+    listed = [(ROOT / "docs" / name).resolve() for name in re.findall(r"\]\(([^)#]+)", index)]
     return [page for page in dict.fromkeys([ROOT / "README.md", *listed, *PAGES]) if languages(page)]
 
 
@@ -293,6 +293,17 @@ def test_unknown_commands_are_detected() -> None:
     assert unknown("lastgood snapshot make room-17") is not None
     assert unknown("lastgood snapshot create --name x") is not None
     assert unknown("make tea") is not None
+
+
+def test_guides_use_no_older_spellings() -> None:
+    older_spelling = re.compile(
+        r"lastgood (?:state (?:show|set|list|diff)|space delete|backup run)\b"
+        r"|changed_by|rollback_dry_run|lvc:[1-9N]|[ =\"`]@(?!before-rollback-|v1\")\w"  # the exceptions are output
+    )
+    guides = [ROOT / "README.md", *(ROOT / "docs").glob("*.md"), *(ROOT / "examples").glob("*/README.md")]
+    texts = {str(page.relative_to(ROOT)): page.read_text(encoding="utf-8") for page in guides}
+    matches = {name: older_spelling.findall(text) for name, text in texts.items() if "Generated from" not in text}
+    assert not {name: spellings for name, spellings in matches.items() if spellings}
 
 
 @pytest.mark.parametrize("page", having("toml"))
