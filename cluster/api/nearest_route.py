@@ -25,6 +25,7 @@ _SYNONYMS: Final = {
     "history": {"log"},
     "revert": {"rollback"},
     "undo": {"rollback"},
+    "undelete": {"restore"},
 }
 _COMMANDS: Final = ("backup", "repair", "chaos")  # these run in the client
 _NAMED_COLLECTIONS: Final = {"space", "state", "snapshot"}  # a name or an ID may follow these words
@@ -62,6 +63,8 @@ class RouteSuggester:
         for command in _COMMANDS:
             if _stem(command) in map(_stem, segments[:1] + segments[2:]):  # the second is usually a space's name
                 return f". Use the command `lastgood {command}`, which runs in the client"
+        if hint := _hint_for_a_field(method, segments):
+            return hint
         words = self._recognize(segments)
         if method == "DELETE":  # a state is deleted with its space
             words = [meanings | {"space"} if "state" in meanings else meanings for meanings in words]
@@ -95,6 +98,17 @@ class RouteSuggester:
             expects_name = not words and bool(meanings & _NAMED_COLLECTIONS)
             words.append(meanings)
         return words
+
+
+def _hint_for_a_field(method: str, segments: list[str]) -> str:
+    """Handles a request for a part of a state, where the nearest route alone would replace or return all of it."""
+    if segments[:1] != ["spaces"] or segments[2:3] != ["state"]:
+        return ""
+    if method == "PATCH":
+        return ". To change a field, GET the state and PUT all of it, with its ETag in If-Match"
+    if method == "GET" and len(segments) > 4:
+        return ". Did you mean GET /v1/spaces/{space}/state?path=PATH?"
+    return ""
 
 
 def _path_distance(words: list[set[str]], parameter_count: int, shape: _Shape) -> float:

@@ -15,7 +15,7 @@ STORE_GUESSES: Final = {
     "change([name], function), or change(function) of space(name)": "update modify",
     "snapshot_many(prefix=..., label=...), or snapshot(label) of space(name)": "snapshot create_snapshot",
     "snapshots(prefix)": "list_snapshots",
-    "rollback(prefix, to=...), or restore_space(name) for a deleted space": "restore revert undo",
+    "rollback(prefix, to=...), or restore_space(name) for a deleted space": "restore revert undo undelete",
     "changed(prefix, since=...)": "changes",
     "diff_state(moment) of space(name)": "diff diff_state compare",
     "log(path) of space(name)": "log versions",

@@ -350,7 +350,7 @@ def restore(
     if drill and (name is not None or replace):
         raise click.UsageError("--drill cannot be combined with --space or --replace")
     if [all_, ref is not None, key_prefix is not None].count(True) != 1:
-        raise click.UsageError("specify one space, --all or --keys")
+        raise click.UsageError("specify one space, --all or --keys; for a prefix, use --all --prefix PREFIX")
     name_without_space = name is not None and ref is None
     prefix_without_all = prefix is not None and not all_
     selects_run_for_single_space = ref and (cluster or at)

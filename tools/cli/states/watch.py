@@ -48,6 +48,8 @@ def watch(
 ) -> None:
     """Stream events until Ctrl-C, or run a command for each new state of a space.
 
+    Events include snapshots, rollbacks and deletions, but not saves.
+
     --exec runs CMD without a shell once the state is fully downloaded. FILE contains a saved state as JSON, or
     otherwise the raw bytes. Writes made during an update are delivered once it is confirmed. With --unconfirmed, they
     are delivered immediately, followed by the old state if the update is rolled back. If CMD fails, it is retried
@@ -77,7 +79,7 @@ def watch(
             client.out.line(common_fields | event.facts, _event_text(event))
 
     try:
-        client.run(print_events, status_message="waiting for events; press Ctrl-C to stop")
+        client.run(print_events, status_message="waiting for events (--exec cat shows saves); Ctrl-C stops")
     except KeyboardInterrupt:
         return
 
