@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
+from inspect import getattr_static
 from typing import Final, NoReturn
 
 # Each table maps the right spelling to the names that users guess for it.
@@ -37,14 +38,36 @@ SPACE_GUESSES: Final = {
 }
 
 
-def explain_missing_attribute(guesses: Mapping[str, str]) -> Callable[[object, str], NoReturn]:
-    """Returns a `__getattr__` whose error names the right spelling. Hide it from type checkers, so that they warn."""
-    spelling_by_guess = {guess: spelling for spelling, names in guesses.items() for guess in names.split()}
+class _Guess:
+    """A name that a class lacks. Unlike `__getattr__`, it does not slow down the access to all other attributes."""
 
-    def raise_attribute_error(owner: object, name: str) -> NoReturn:
-        message = f"{type(owner).__name__!r} object has no attribute {name!r}"
-        if name in spelling_by_guess:
-            message += f"; use {spelling_by_guess[name]}"
-        raise AttributeError(message)
+    def __init__(self, name: str, spelling: str) -> None:
+        self._name = name
+        self._spelling = spelling
 
-    return raise_attribute_error
+    def __get__(self, instance: object, owner: type) -> NoReturn:
+        raise AttributeError(f"{owner.__name__!r} object has no attribute {self._name!r}; use {self._spelling}")
+
+
+class _Guesses:
+    def __dir__(self) -> list[str]:
+        """Omits the guesses, so that an interactive prompt does not complete them."""
+        return [name for name in super().__dir__() if not isinstance(getattr_static(self, name), _Guess)]
+
+
+class StoreGuesses(_Guesses):
+    """The base of both kinds of `Store`. Its attributes are added at run time, so type checkers still reject them."""
+
+
+class SpaceGuesses(_Guesses):
+    """The base of both kinds of `Space`."""
+
+
+def _add_guesses(base: type, guesses: Mapping[str, str]) -> None:
+    for spelling, names in guesses.items():
+        for name in names.split():
+            setattr(base, name, _Guess(name, spelling))
+
+
+_add_guesses(StoreGuesses, STORE_GUESSES)
+_add_guesses(SpaceGuesses, SPACE_GUESSES)

@@ -49,6 +49,7 @@ def test_connect_needs_endpoints_from_somewhere(monkeypatch: pytest.MonkeyPatch)
 def test_guessed_method_names_the_right_one(owner: type, guess: str, spelling: str) -> None:
     with pytest.raises(AttributeError, match=re.escape(f"has no attribute {guess!r}; use {spelling}")):
         getattr(object.__new__(owner), guess)
+    assert guess not in dir(object.__new__(owner))
 
 
 @pytest.mark.parametrize(("owner", "guesses"), [(lastgood.Store, STORE_GUESSES), (lastgood.Space, SPACE_GUESSES)])
