@@ -510,7 +510,10 @@ class RandomLog:
 
     def add_during_update(self) -> ops.LogOperation:
         operation_type = self.rng.choice((ops.GuardedCreateOp, ops.GuardedRestoreOp))
-        return operation_type(self.name(), self.ident(), during_update=self.rng.choice(LABELS))
+        name, label = self.name(), self.rng.choice(LABELS)
+        if self.rng.random() < 0.5:
+            self.entry([ops.OpenUpdateOp(label, 5_000, [name]), ops.DeleteSpaceOp(name)])
+        return operation_type(name, self.ident(), during_update=label)
 
     def choose_baseline(self) -> ops.LogOperation:
         return ops.SetPolicyOp(self.name(), self.settings() | {"baseline": self.rng.randrange(2)}, self.caller())
