@@ -94,6 +94,7 @@ WRITES = {
     "Space.tx": lambda scene: scene.room.tx(size=0),
     "Space.delete": lambda scene: scene.room.delete(),
     "Space.rollback": lambda scene: scene.room.rollback(scene.bad),
+    "Space.rollback only": lambda scene: scene.room.rollback(scene.bad, only="list"),
     "Space.adopt": lambda scene: scene.room.adopt(scene.foreign),
     "Space.import_file": lambda scene: scene.room.import_file(scene.file),
     "Space.take_over": Scene.write_after_take_over,
@@ -107,7 +108,7 @@ OTHER_METHODS = """
     add_member ask browse changed changed_fields close cluster deleted_spaces events fleet get guard history home
     idempotency_key member moment_text move_leader open release remove_member rollback_dry_run route safe_to_restart
     settled snapshot_many snapshots space_info spaces states tell_transfer transfers update_member watch watched when
-    bisect delete_snapshot diff digest_rows export_file get_snapshot info load log moment pages pin reach read
+    bisect delete_snapshot diff diff_state digest_rows export_file get_snapshot info load log moment pages pin reach read
     read_pages read_version rollbacks set_policy snapshot unpin wal
 """
 
