@@ -108,8 +108,8 @@ OTHER_METHODS = """
     add_member ask browse changed changed_fields close cluster deleted_spaces events fleet get guard history home
     idempotency_key member moment_text move_leader open release remove_member rollback_dry_run route safe_to_restart
     settled snapshot_many snapshots space_info spaces states tell_transfer transfers update_member watch watched when
-    bisect delete_snapshot diff diff_state digest_rows export_file get_snapshot info load log moment pages pin reach read
-    read_pages read_version rollbacks set_policy snapshot unpin wal
+    bisect delete_snapshot diff diff_state digest_rows export_file get_snapshot info load log moment pages pin reach
+    read read_pages read_version rollbacks set_policy snapshot unpin wal
 """
 
 
