@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from inspect import getattr_static
 from typing import Final, NoReturn
 
@@ -61,6 +62,20 @@ class StoreGuesses(_Guesses):
 
 class SpaceGuesses(_Guesses):
     """The base of both kinds of `Space`."""
+
+
+@contextmanager
+def explain_change_by_name(spaces: object) -> Iterator[None]:
+    """Explains the failure of a function that expects a state, but receives a list of one state from `Store.change`."""
+    try:
+        yield
+    except (TypeError, AttributeError) as error:
+        if isinstance(spaces, str) and "list" in str(error).lower():
+            error.add_note(
+                "Store.change passes a list of states to the function; "
+                f"to receive one state, use change(function) of space({spaces!r})"
+            )
+        raise
 
 
 def _add_guesses(base: type, guesses: Mapping[str, str]) -> None:

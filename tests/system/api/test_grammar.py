@@ -210,6 +210,44 @@ def test_result_of_a_save_is_a_moment(cave: lastgood.sync.Space) -> None:
     assert cave.rollback(to=saved).to_lvc == 8
 
 
+def test_result_of_a_save_is_not_a_moment_of_another_space(
+    store: lastgood.sync.Store, cave: lastgood.sync.Space
+) -> None:
+    other = store.space(f"{cave.name}-other", create=True)
+    saved = other.save(state_of(1))
+    for call in (
+        lambda: cave.load(at=saved),
+        lambda: cave.diff_state(saved),
+        lambda: cave.rollback(to=saved),
+        lambda: cave.rollback(to=saved, only="turn"),
+        lambda: store.get(cave.name, at=saved),
+        lambda: store.rollback(names=[cave.name], to=saved),
+    ):
+        with pytest.raises(ValueError, match=f"version 1 was saved in space {other.name}"):
+            call()
+    for call in (
+        lambda: store.rollback(cave.name, to=saved),
+        lambda: store.rollback(names=[cave.name, other.name], to=saved),
+        lambda: list(store.states(cave.name, at=saved)),
+    ):
+        with pytest.raises(ValueError, match="its own space only"):
+            call()
+    assert cave.info().lvc == CURRENT_VERSION
+
+    other.save(state_of(2))
+    assert store.rollback(names=[other.name], to=saved).changed == 1
+    store.delete(other.name)
+    store.put(other.name, state_of(3))
+    with pytest.raises(ValueError, match="also named"):
+        store.get(other.name, at=saved)
+
+
+def test_change_by_name_explains_its_list_of_states(store: lastgood.sync.Store, cave: lastgood.sync.Space) -> None:
+    with pytest.raises(AttributeError, match=r"to receive one state, use change\(function\) of space"):
+        store.change(cave.name, lambda state: state.update(turn=0))
+    assert store.change(cave.name, lambda states: states[0].update(turn=0))[0]["turn"] == 0
+
+
 def test_snapshots_and_forks_accept_the_same_spellings(
     api: Client, store: lastgood.sync.Store, cave: lastgood.sync.Space
 ) -> None:
