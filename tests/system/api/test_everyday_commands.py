@@ -7,6 +7,7 @@ import re
 import shlex
 
 import pytest
+from click.testing import _NamedTextIOWrapper
 
 from lastgood_server.tools.cli.output import Output
 from tests.system.users import User
@@ -136,6 +137,19 @@ def test_terminal_prints_moments_that_commands_accept(user: User, space: str, te
     user.run(*undo_command.split()[1:])
     assert user.json("get", space) == {"gold": -1}
     assert user.run("diff", space, "version:1", "snapshot:1") == "gold: 17 → -1\n"
+
+
+@pytest.mark.parametrize(("is_terminal", "word"), [(True, "version"), (False, "lvc")])
+def test_details_and_errors_say_version_only_on_a_terminal(
+    user: User, space: str, monkeypatch: pytest.MonkeyPatch, is_terminal: bool, word: str
+) -> None:
+    monkeypatch.setattr(_NamedTextIOWrapper, "isatty", lambda _: is_terminal)
+    user.run("put", space, '{"gold": 17}')
+    user.run("snapshot", "create", space)
+    for command in (("space", "show", space), ("snapshot", "show", space, "1")):
+        assert re.search(rf"{word}\S* +1\n", user.run(*command))
+    error = user.run("rollback", space, "--to", "version:1", "--if-lvc", "7", "--dry-run", code=1)
+    assert f"is at {word} 1, not 7" in error.lower()
 
 
 def test_pipe_prints_the_released_spellings_of_moments(user: User, space: str) -> None:

@@ -297,7 +297,10 @@ def _summary(snapshots: list[lastgood.Snapshot]) -> str:
 
 
 def _print_snapshot(out: Output, snapshot: lastgood.Snapshot) -> None:
-    fields = "snapshot=id label space kind base lvc epoch root size pages dirty_pages bytes index created expires pins"
+    fields = (
+        f"snapshot=id label space kind base {out.version_field} epoch root size pages dirty_pages bytes index "
+        "created expires pins"
+    )
     out.show(
         snapshot,
         fields,
