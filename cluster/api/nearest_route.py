@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 from lastgood.api.operation import Operation
 
 SEGMENTS_MAX: Final = 8  # limits the CPU time that one request can cause
+FIELD_CHANGE_HINT: Final = ". To change a field, GET the state and PUT all of it, with its ETag in If-Match"
 # Maps words that users know from other stores to the words of routes here. All words lack their final `s`.
 _SYNONYMS: Final = {
     "statu": {"cluster"},
@@ -105,7 +106,9 @@ def _hint_for_a_field(method: str, segments: list[str]) -> str:
     if segments[:1] != ["spaces"] or segments[2:3] != ["state"]:
         return ""
     if method == "PATCH":
-        return ". To change a field, GET the state and PUT all of it, with its ETag in If-Match"
+        return FIELD_CHANGE_HINT
+    if method == "DELETE":
+        return f"{FIELD_CHANGE_HINT}. To delete the whole space, use DELETE /v1/spaces/{{space}}"
     if method == "GET" and len(segments) > 4:
         return ". Did you mean GET /v1/spaces/{space}/state?path=PATH?"
     return ""

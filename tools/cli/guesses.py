@@ -49,7 +49,8 @@ _SUGGESTIONS: Final[dict[str, tuple[str, ...]]] = {
     "get, mget, hget, hgetall, exists, json.get": ("get {SPACE} [PATH]", "list PREFIX"),
     "put, hset, mset, incr, json.set, patch, edit": (_PUT, _EDIT),
     "state set, state create, create, add, new": (_PUT,),
-    "delete, unlink, drop": ("delete SPACE",),  # not filled in, because `delete cave gold` may mean only that field
+    # Not filled in, because `delete cave gold` may mean only that field.
+    "delete, unlink, drop": ("delete SPACE", "state edit SPACE"),
     "hdel, json.del": (_EDIT,),
     "list, keys, key, scan, find, search, dbsize": ("list {PREFIX}", "kv list {PREFIX}"),
     "query, where, filter, count": ("list --where 'gold < 0'",),
@@ -274,6 +275,8 @@ def _advise_on_option(context: click.Context, typed_option: str, arguments: Sequ
             return f" Did you mean `{usage}`?"
     if typed_option == "--at" and any(parameter.metavar == "SPACE[@MOMENT]" for parameter in parameters):
         return " Write SPACE@MOMENT, as in room-17@14:05."
+    if typed_option in ("--keys-only", "--names-only", "--name-only") and context.info_name == "list":
+        return f" {format_suggestions(['space list --prefix PREFIX'])}"
     if similar_options := get_close_matches(typed_option, known_options, n=1, cutoff=_TYPO_SIMILARITY_MIN):
         return f" Did you mean {similar_options[0]!r}?"
     # If a command has no --prefix, another one may do the same for many spaces.

@@ -248,6 +248,32 @@ def test_change_by_name_explains_its_list_of_states(store: lastgood.sync.Store, 
     assert store.change(cave.name, lambda states: states[0].update(turn=0))[0]["turn"] == 0
 
 
+def test_rollback_warns_if_a_name_was_read_as_a_prefix(
+    store: lastgood.sync.Store, cave: lastgood.sync.Space, caplog: pytest.LogCaptureFixture
+) -> None:
+    store.snapshot_many(prefix=cave.name, label="alone")
+    cave.save(state_of(8))
+    store.rollback(cave.name, to="alone")
+    assert not caplog.messages
+
+    newer_name = f"{cave.name}0"
+    store.put(newer_name, state_of(1))
+    store.rollback(cave.name, to="alone", dry_run=True)
+    result = store.rollback(cave.name, to="alone")
+    assert [f"such as {newer_name}. For one space, pass names=" in text for text in caplog.messages] == [True, True]
+    assert f"rollback(to={result.undo!r})" in caplog.messages[1]
+    store.rollback(to=result.undo)
+    assert store.get(newer_name) == state_of(1)
+
+
+def test_errors_explain_fields_and_future_versions(api: Client, cave: lastgood.sync.Space) -> None:
+    path = f"/v1/spaces/{cave.name}/state"
+    assert "with /" in api.ask("GET", f"{path}?path=bag.gold").body["detail"]
+    assert "with /" not in api.ask("GET", f"{path}?path=ann@example.com").body["detail"]
+    assert "To change a field" in api.ask("PUT", f"{path}?path=turn", {}).body["detail"]
+    assert "no version 999 yet; the latest is 7" in api.ask("GET", f"{path}?at=version:999").body["detail"]
+
+
 def test_snapshots_and_forks_accept_the_same_spellings(
     api: Client, store: lastgood.sync.Store, cave: lastgood.sync.Space
 ) -> None:
