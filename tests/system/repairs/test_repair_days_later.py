@@ -100,6 +100,14 @@ def test_three_day_old_bug_is_repaired_exactly_on_a_node_that_joined_afterwards(
     assert [(state["gold"], state["is_marked"]) for state in states] == [(900 - 8 * 5 + 2, False)] * len(ROOMS)
 
 
+def is_thinned(room, lvc):
+    """Returns whether a version is gone, or remains only as a state without its change."""
+    try:
+        return room.moment(f"lvc:{lvc}").tx_id is None
+    except lastgood.OutsideWindow:
+        return True
+
+
 def test_six_day_old_deploy_is_repaired_exactly_from_a_full_archive(started, python_with, tmp_path):
     incident = Incident(started, python_with, tmp_path, {"archive_bytes": 6 << 20})
     user = User(incident.cluster, tmp_path)
@@ -113,14 +121,18 @@ def test_six_day_old_deploy_is_repaired_exactly_from_a_full_archive(started, pyt
     with incident.connect() as store:
         repair = incident.play(store, ROOMS)
         incident.skip(store, 7_200)
-        incident.pass_weekend(store, ROOMS)
-        later_lvc = store.space("room-small").info().lvc
-        for turn in range(3):  # displaces that version from the undo log
-            store.space("room-small").change(lambda state, turn=turn: state.update(turn=turn))
+        # The runs of a quiet room are joined, so its later changes may be retained together with those of the deploy.
+        later_room = store.space("later", create=True, policy={"undo_bytes": 1})
+        later_room.save({"gold": 900, "map": "x" * 100})
+        incident.pass_weekend(store, [*ROOMS, later_room.name])
+        later_lvc = later_room.info().lvc
+        for turn in range(3):  # displaces older versions from the undo log
+            for name in ("room-small", later_room.name):
+                store.space(name).change(lambda state, turn=turn: state.update(turn=turn))
         incident.skip(store, 3 * DAY_S)
         filler = store.space("filler", create=True, policy={"undo_bytes": 1})
         until(is_full, timeout_s=120)
-        assert store.space("room-small").moment(f"lvc:{later_lvc}").tx_id is None, "newer changes are thinned"
+        assert is_thinned(later_room, later_lvc), "newer changes are thinned"
         status = store.cluster()
         assert status.archive_changes_s < DAY_S
         assert [period.programs for period in status.archive.deploys] == [["game 1.1"]]
