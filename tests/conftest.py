@@ -14,7 +14,7 @@ from hypothesis import HealthCheck, settings
 from lastgood import testing
 from tests.waiting import PATIENT_ENVIRON
 
-pytest_plugins = ["tests.tiers", "tests.workers"]
+pytest_plugins = ["tests.logged_defects", "tests.tiers", "tests.workers"]
 
 # Every process that a test starts inherits this environment. Only pip needs the system's CA certificates, and loading
 # them would cost each of thousands of nodes and commands a tenth of a second.
