@@ -14,6 +14,8 @@ from contextlib import asynccontextmanager
 from typing import Final
 
 from lastgood_server.cluster.answer import ProblemError
+from lastgood_server.cluster.service.admission import current_admission
+from lastgood_server.cluster.service.replies import call_isolated
 
 TICK_S: Final = 0.005  # time for new requests in each tick of the loop; one request or message may exceed it
 
@@ -40,6 +42,7 @@ class LoopBudget:
         self._is_tick_started = False
         self._deadline_s = 0.0  # the earliest time at which the tick can expire
         self._cpu_deadline_s: float | None = None
+        self._turn = asyncio.Lock()  # held by the next task in `take_turn`
 
     def is_exhausted(self) -> bool:
         """Returns whether the current tick has no time left, in which case the caller retries in the next one."""
@@ -72,6 +75,18 @@ class LoopBudget:
             await asyncio.sleep(0)
         return self._loop.time() - started_s
 
+    async def take_turn(self) -> bool:
+        """Like `wait`, for each iteration of a long loop. Returns whether it has yielded to the event loop.
+
+        Loops that share the budget take turns. With `wait`, the oldest one would use up every tick until it ends.
+        """
+        if not self._turn.locked() and not self.is_exhausted():
+            return False
+        async with self._turn:
+            await asyncio.sleep(0)
+            await self.wait()
+        return True
+
 
 class Outbox:
     """Collects the connections that have responses to send, so that they all send together.
@@ -97,7 +112,7 @@ class Outbox:
         self._pending_sends = []
         self._deferred = False
         for send in sends:
-            send()
+            call_isolated(send)
 
 
 class ByteBudget:
@@ -136,6 +151,21 @@ class ConcurrencyLimit:
         self.active_count -= 1
 
 
+@asynccontextmanager
+async def hold_slot(slots: asyncio.Semaphore, wait_s_max: float | None, users: str) -> AsyncIterator[None]:
+    """Holds a slot during the block. Raises ProblemError if `users`, the other holders, free none in time."""
+    try:
+        async with asyncio.timeout(wait_s_max):
+            await slots.acquire()
+    except TimeoutError:
+        detail = f"this node was busy with other {users} for {wait_s_max:g} s; retry later"
+        raise ProblemError("rate_limited", detail) from None
+    try:
+        yield
+    finally:
+        slots.release()
+
+
 class ListingQueue:
     """Bounds the listings of a node. Each running listing holds a page in memory and takes time from every tick."""
 
@@ -147,5 +177,6 @@ class ListingQueue:
     async def running_slot(self) -> AsyncIterator[None]:
         """Waits until a listing may run. Raises ProblemError if the queue is full."""
         with self._accepted:
+            current_admission().admit_everywhere()
             async with self._running:
                 yield

@@ -18,9 +18,12 @@ from lastgood_server.chaos.sim.cluster.node import SimNode
 from lastgood_server.chaos.sim.cluster.scenario import Scenario
 from lastgood_server.chaos.sim.cluster.watch import Watch
 from lastgood_server.cluster.answer import Answer
+from lastgood_server.cluster.service.replies import CALLBACK_FAILED_EVENT, SECOND_RESPONSE_EVENT
 from lastgood_server.cluster.telemetry import logs as log
 
 STEP_S = 0.25  # the run looks for violations so often
+# A node continues after it has logged one of these, although each indicates a defect.
+DEFECT_EVENTS = ("archive.failed", "history.failed", SECOND_RESPONSE_EVENT, CALLBACK_FAILED_EVENT)
 
 
 class Violation(Exception):
@@ -171,7 +174,7 @@ class LogLines:
         self._world = world
 
     def write(self, line: str) -> int:
-        if "archive.failed" in line or "history.failed" in line:  # the node goes on
+        if any(event in line for event in DEFECT_EVENTS):
             self._world.bad("unhandled", f"{self._world.timeline.running}: {line.rstrip()}")
         if self._world.loud:
             self._world.trace(f"{self._world.timeline.running}: {line.rstrip()[:400]}")

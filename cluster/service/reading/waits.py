@@ -18,10 +18,12 @@ from typing import Final, NamedTuple
 
 from lastgood_server.cluster.answer import Answer, ProblemError, Reply, parse_wait_ms, problem
 from lastgood_server.cluster.service.reading.barrier import Barrier
+from lastgood_server.cluster.service.replies import log_callback_failure
 
 WAITS_MAX: Final = 10_000
 MATCHED_NAMES_MAX: Final = 1_000  # if one change affects more names, all clients get a response
 RESPONSES_PER_TICK: Final = 64  # each response takes about 0.1 ms
+WAKE_UP_RETRY_S: Final = 0.1
 UNKNOWN_INDEX: Final = -1  # precedes every real index
 
 Waiter = asyncio.Future[Answer]
@@ -58,6 +60,7 @@ class LongPolls:
         self._waiters: dict[WatchTarget, dict[Waiter, int]] = {}  # each with the index that its client last saw
         self._prefix_lengths: Counter[int] = Counter()  # the number of watched prefixes of each length
         self._changed_targets: dict[WatchTarget, None] = {}  # an ordered set, handled in the next iteration of the loop
+        self._is_wake_up_scheduled = False  # `_respond_to_changes` will be called, unless the barrier refuses it
         self._unsent_responses: deque[tuple[Waiter, Answer]] = deque()
         self._open_count = 0
         self._is_stopping = False
@@ -128,9 +131,10 @@ class LongPolls:
         """Schedules responses to the clients that watch these names. None means that anything may have changed."""
         if not self._waiters:
             return
-        if not self._changed_targets:
+        if not self._is_wake_up_scheduled:
+            self._is_wake_up_scheduled = True
             asyncio.get_running_loop().call_soon(
-                self._barrier.run, "stale", self._respond_to_changes, lambda error: None
+                self._barrier.run, "stale", self._respond_to_changes, self._on_wake_up_refused
             )
         if names is None or len(names) > MATCHED_NAMES_MAX:
             self._changed_targets.update(dict.fromkeys(self._waiters))
@@ -143,7 +147,13 @@ class LongPolls:
                     if target in self._waiters:
                         self._changed_targets[target] = None
 
+    def _on_wake_up_refused(self, refusal: Answer) -> None:
+        """Tries again later, because this node cannot serve reads now and no further change may follow."""
+        self._is_wake_up_scheduled = False
+        asyncio.get_running_loop().call_later(WAKE_UP_RETRY_S, self.notify_changed, ())
+
     def _respond_to_changes(self) -> None:
+        self._is_wake_up_scheduled = False
         changed_targets = self._changed_targets
         self._changed_targets = {}
         for target in changed_targets:
@@ -153,6 +163,9 @@ class LongPolls:
                     response = self._build_response(target, min(waiters.values()))
                 except ProblemError as error:
                     response = error.answer
+                except Exception as error:
+                    log_callback_failure(error)
+                    response = problem("internal", "the read failed; see the node's log")
                 self._unsent_responses.extend((waiter, response) for waiter in waiters)
         self._send_responses()
 

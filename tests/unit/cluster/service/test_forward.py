@@ -133,3 +133,20 @@ async def test_bytes_in_flight_are_limited(leader: Any, monkeypatch: pytest.Monk
     assert sorted(answer.status for answer in answers) == [200, 200, 429, 429]
     assert (await ask(forwarder, 400)).status == 200  # given back
     await forwarder.close()
+
+
+@pytest.mark.parametrize(("breaks", "status"), [(False, 200), (True, 504)])
+async def test_reply_that_raises_does_not_affect_the_other_requests_on_its_link(
+    leader: Any, logged_defects: list[str], breaks: bool, status: int
+) -> None:
+    def fail(response: Answer) -> None:
+        raise ValueError("a defect in one request")
+
+    leader.breaks = breaks
+    forwarder = Forwarder(node_id="n1", url_of=lambda _: leader.url, timeout_s=60)
+    try:
+        forwarder.call("n2", "putData", {"data": b""}, fail)
+        assert (await ask(forwarder, 1)).status == status
+    finally:
+        await forwarder.close()
+    assert "a defect in one request" in logged_defects.pop()
