@@ -110,6 +110,8 @@ class ClusterHistory:
         If nothing is missing, the reader concludes that whatever it did not find was thinned. That conclusion is wrong
         if a member that has the range failed during the read, or has since copied it from a member that the reader
         could not reach. Members report the age of their last copy instead of its time, so their clocks need not agree.
+
+        Raises ProblemError if an overloaded member may have the range.
         """
         gaps, is_final, oldest_lvc, is_lost, copy_age_s = await self.own_coverage(uid, low, high)
         has_archive = self._archivist is not None and self._archivist.is_enabled
@@ -136,6 +138,8 @@ class ClusterHistory:
             is_final = False  # a node without an archive relies on the others to know whether a gap can be filled
         if not gaps:
             return None
+        if not is_local and not (is_final and has_archive):
+            self._peers.require_no_overload(began_s)
         gap_low, gap_high = gaps[0]
         is_beginning = is_final and gap_high <= oldest_lvc
         return MissingRange(gap_low, gap_high, is_final, is_beginning, has_expired=is_beginning and not is_lost)
@@ -164,7 +168,8 @@ class ClusterHistory:
     async def finest_steps(
         self, pinned: PinnedVersion, steps: list[ReverseDelta], steps_max: int
     ) -> list[ReverseDelta]:
-        """Returns another member's steps if they are finer than this node's own `steps`."""
+        """Returns another member's steps if they are finer than this node's own `steps`. Raises ProblemError."""
+        began_s = self.read_start_time()
         for peer in self._peers.members:
             if not pinned.lvc or (steps and is_single_change(steps[0])):
                 break
@@ -176,6 +181,8 @@ class ClusterHistory:
                 # Each node samples different versions of a large state, so only a single change is an improvement.
                 above_lvc = pinned.lvc - 2
             steps = await self._peers.query(peer, GetSteps(pinned.uid, pinned.lvc, above_lvc, steps_max)) or steps
+        if pinned.lvc and not (steps and is_single_change(steps[0])):
+            self._peers.require_no_overload(began_s)
         return steps
 
     async def own_authors(self, uid: int, low: int, high: int) -> dict[int, AuthorSummary]:

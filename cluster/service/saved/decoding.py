@@ -13,6 +13,7 @@ import msgspec
 from lastgood_server.cluster.answer import ProblemError
 from lastgood_server.cluster.sandbox.process import UNAVAILABLE, Sandbox, SandboxResponse, SandboxTaskError
 from lastgood_server.cluster.sandbox.states import Task, TaskBatch
+from lastgood_server.cluster.service.admission import current_admission
 
 SHORT_TASK_BYTES_MAX: Final = 256 << 10  # a task is short if its states total at most this size
 # Each share limits the total size of the states that are loaded concurrently. While a state is sent to a process and
@@ -40,7 +41,8 @@ class ByteSemaphore:
     async def hold(self, nbytes: int) -> AsyncIterator[None]:
         """Waits until `nbytes` are available, and reserves them during the block. Blocks must not be nested.
 
-        Raises ProblemError (rate_limited) if too many requests are waiting, or if the wait times out.
+        Raises ProblemError (rate_limited) if the wait times out, or if too many requests are waiting and this one has
+        not been admitted before (admission.py).
         """
         await self.acquire_bytes(nbytes)
         try:
@@ -49,11 +51,11 @@ class ByteSemaphore:
             self.release_bytes(nbytes)
 
     async def acquire_bytes(self, nbytes: int) -> None:
+        if not current_admission().try_enter(self, is_full=len(self._waiting) >= WAITING_MAX):
+            raise ProblemError("rate_limited", f"too many requests are waiting for memory (the limit is {WAITING_MAX})")
         if not self._waiting and self._fits(nbytes):
             self.reserved_bytes += nbytes
             return
-        if len(self._waiting) >= WAITING_MAX:
-            raise ProblemError("rate_limited", f"too many requests are waiting for memory (the limit is {WAITING_MAX})")
         admitted = asyncio.get_running_loop().create_future()
         self._waiting.append((nbytes, admitted))
         try:

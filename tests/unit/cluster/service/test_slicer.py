@@ -23,6 +23,6 @@ async def test_read_is_refused_if_the_state_is_lost_between_slices() -> None:
         yield "no such space"
 
     answered: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
-    slicer = LongReadScheduler(barrier, asyncio.ensure_future, replica=barrier._replica)
+    slicer = LongReadScheduler(barrier, asyncio.ensure_future, config=barrier._config, replica=barrier._replica)
     slicer.run(slices, lambda found, reply: reply(Answer(404, found)), answered.set_result)
     assert (await asyncio.wait_for(answered, WAIT_S)).body["code"] == "installing"
