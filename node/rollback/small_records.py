@@ -25,6 +25,7 @@ from lastgood_server.node.undo.record import (
     PAGE_AND_RANGE,
     RECORD_HEADER,
 )
+from lastgood_server.node.undo.window import READ_SLICE_RECORDS
 from lastgood_server.wal.checks import invariant
 
 Rows = npt.NDArray[Any]
@@ -111,6 +112,7 @@ def undo_small_records(
     lvc_of: list[int] = headers["lvc"].tolist()
     uid = int(headers["uid"][0])
     first = 0
+    restored_count = 0
     for page_count, last in enumerate(group_ends, 1):
         oldest = records_by_page[last]
         page, version, mark, was_present, offset, _, image_bytes, before_crc, _ = row_of[oldest]
@@ -132,6 +134,9 @@ def undo_small_records(
         else:
             for record in records_by_page[first : last + 1]:
                 _restore_range(table, leaf, row_of[record], raw, image_offsets[record], uid, lvc_of[record])
+                restored_count += 1
+                if restored_count % READ_SLICE_RECORDS == 0:  # thousands of records may belong to one page
+                    yield
         leaf.version_of[index] = version
         leaf.mark_of[index] = mark
         first = last + 1

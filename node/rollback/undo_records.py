@@ -113,7 +113,7 @@ def undo_to_version(state: PastState, undo_book: UndoBook, space: SpaceState, to
             continue
 
         # Read a batch of records, and undo each sequence of small records (one range in one page) in one step.
-        raw, starts = undo_book.read_batch(window, lvc, to_lvc)
+        raw, starts = yield from undo_book.read_batch(window, lvc, to_lvc)
         headers = rows_at(raw, starts, HEADER_DTYPE)
         seq_stop = _check_batch_sequence(headers, window.uid, lvc, seq_stop)
         is_small = (headers["kind"] == TX) & (headers["ranges"] == 1) & (headers["pages"] == 1)
@@ -123,6 +123,8 @@ def undo_to_version(state: PastState, undo_book: UndoBook, space: SpaceState, to
         lvc -= len(starts)
         boundaries = np.flatnonzero(np.diff(is_small)) + 1  # between small records and others
         for first, stop in pairwise([0, *boundaries.tolist(), len(starts)]):
+            if first:  # the sequences may all be too short to yield on their own
+                yield
             if is_small[first]:
                 yield from undo_small_records(state.table, raw, starts[first:stop], headers[first:stop], snapshot_pages)
                 continue

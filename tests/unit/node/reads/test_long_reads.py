@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import math
 import random
 
@@ -26,6 +27,7 @@ from lastgood_server.node.machine import SPARE_BYTES
 from lastgood_server.node.pages.page_table import BATCH_LEAVES
 from lastgood_server.node.reads import changed_since
 from lastgood_server.node.reads.pinned import PinnedVersion
+from lastgood_server.node.rollback import small_records, undo_records
 from lastgood_server.node.state.registry import SNAPSHOT_INTERVAL
 from lastgood_server.node.undo import window
 from lastgood_server.node.undo.window import CHUNK_BYTES, SLICE_BYTES
@@ -247,6 +249,39 @@ def staged(rig: Rig, block: bytes) -> None:
     for part in range(3):
         at = part * CHUNK_BYTES
         rig.one(StagePart("s", part, [(at, memoryview(block)[at : at + CHUNK_BYTES])]))
+
+
+@pytest.mark.parametrize("range_counts", [(1,), (1, 2)], ids=["one range", "alternating"])
+def test_undoing_many_versions_of_one_page_runs_in_slices(monkeypatch: pytest.MonkeyPatch, range_counts) -> None:
+    rig = Rig()
+    rig.one(CreateSpaceOp("a"))
+    rig.apply(
+        *(
+            Tx("a", [(100 * part, memoryview(b"%08d" % number)) for part in range(range_count)])
+            for number, range_count in zip(range(1_000), itertools.cycle(range_counts))
+        )
+    )
+    steps_by_slice = [0]
+
+    def count_calls(owner: object, name: str) -> None:
+        original = getattr(owner, name)
+
+        def counted(*args):
+            steps_by_slice[-1] += 1
+            return original(*args)
+
+        monkeypatch.setattr(owner, name, counted)
+
+    count_calls(window.UndoBook, "_read_record")
+    count_calls(small_records, "_restore_range")
+    count_calls(undo_records, "restore_before_image")
+    for outcome in rig.machine.version_reader.pin_version_in_slices("a", 1):
+        if outcome is not None:
+            break
+        steps_by_slice.append(0)
+    assert outcome.read(0, outcome.size) == b"00000000"
+    assert sum(steps_by_slice) >= 2 * 999
+    assert max(steps_by_slice) <= 200
 
 
 def test_undoing_a_large_transaction_runs_in_slices() -> None:
