@@ -56,9 +56,6 @@ from lastgood_server.node.rollback.planning import (
     BulkRollbackPlan,
     plan_rollback,
 )
-from lastgood_server.node.rollback.resolve import (
-    SPACES_PER_SLICE,
-)
 from lastgood_server.node.snapshots.retention import expire_snapshot, trim_rings
 from lastgood_server.node.snapshots.take import ROLLBACK_PREPARATION_MS_MAX, snapshot_older_state
 from lastgood_server.node.state.registry import PREPARED_ROLLBACK_TTL, Registry
@@ -337,11 +334,10 @@ class BulkRollbacks:
         `per_space_snapshots` pairs each space with the ID of its snapshot.
         """
         snapshots = []
-        for count, (space, snapshot_id) in enumerate(per_space_snapshots, 1):
+        for space, snapshot_id in per_space_snapshots:
             self.catalogue.find(space.name)  # applies the pending bulk operations
             snapshots.append((space, space.snapshots[snapshot_id]))
-            if count % SPACES_PER_SLICE == 0:
-                yield None
+            yield None
         covers_prefix = prefix is not None and self.registry.count(prefix) == len(snapshots)
         uids = () if covers_prefix else tuple(sorted(space.uid for space, _ in snapshots))
         is_lazy = not snapshots  # without any uids, it covers the whole prefix

@@ -16,7 +16,7 @@ import msgspec
 from lastgood_server.node.log.levels import SNAPSHOT_ORIGINS
 from lastgood_server.node.log.results import LABELLED_DEFAULT, Refusal, SnapshotInfo
 from lastgood_server.node.snapshots.context import ApplyContext, EvictedSnapshot
-from lastgood_server.node.state.image import Removal
+from lastgood_server.node.state.image import Removal, StoredRemoval
 from lastgood_server.node.state.registry import Registry
 from lastgood_server.node.state.space import TEMPORARY, SnapshotState, SpaceState
 
@@ -48,14 +48,11 @@ def rollback_to_time_hint(wall_ms: int) -> str:
 
 def remember_removal(space: SpaceState, info: SnapshotInfo, entry: ApplyContext, cause: str) -> None:
     """Records the removal of a snapshot. `cause` is `deleted`, `ttl`, `ring` or `labelled`."""
-    remaining_ids = space.labels.get(info.label or "", ())
     if entry.level < SNAPSHOT_ORIGINS:
-        if info.label is not None and not remaining_ids:
+        if info.label is not None and info.label not in space.labels:
             add_removal(space, info.label, info.id, entry.wall_ms)
     elif info.reason != TEMPORARY:
-        was_target_of_label = not remaining_ids or remaining_ids[-1] < info.id
-        label = info.label if info.label is not None and was_target_of_label else ""
-        add_removal(space, label, info.id, entry.wall_ms, cause)
+        add_removal(space, space.label_lost_with(info), info.id, entry.wall_ms, cause)
 
 
 def add_removal(space: SpaceState, label: str, *other_fields: int | str) -> None:
@@ -65,6 +62,23 @@ def add_removal(space: SpaceState, label: str, *other_fields: int | str) -> None
     if len(of_same_kind) >= (REMOVED_LABELS_MAX if label else REMOVED_NUMBERS_MAX):
         removals.remove(of_same_kind[0])
     space.removed_labels = (*removals, (label, *other_fields))
+
+
+def add_removals(space: SpaceState, removals: list[StoredRemoval]) -> None:
+    """Like `add_removal` for each of `removals`, but skips those that the later ones would displace."""
+    newest_first = []
+    labels: set[str] = set()
+    number_count = 0
+    for removal in reversed(removals):
+        label = removal[0]
+        if not label and number_count < REMOVED_NUMBERS_MAX:
+            number_count += 1
+            newest_first.append(removal)
+        elif label and label not in labels and len(labels) < REMOVED_LABELS_MAX:
+            labels.add(label)
+            newest_first.append(removal)
+    for removal in reversed(newest_first):
+        add_removal(space, *removal)
 
 
 def _find_removal(space: SpaceState, ref: str) -> Removal | None:

@@ -16,7 +16,8 @@ import msgspec
 import pytest
 
 from lastgood_server.node.log import commands as ops
-from lastgood_server.node.log.levels import Build
+from lastgood_server.node.log.levels import SNAPSHOT_ORIGINS, Build
+from tests.compat.idle_log import IdleLog
 from tests.compat.random_log import RandomLog
 from tests.compat.releases import LEVELS, environ_of, releases_since
 from tests.compat.replay import Replay
@@ -43,6 +44,8 @@ def test_entries_have_the_same_effects_as_with_the_release(release: str) -> None
     today = {seed: RandomLog(seed, level).fill(200) for seed in range(LOGS)} | {
         "recall": recall_that_drops_a_snapshot()
     }
+    if level >= SNAPSHOT_ORIGINS:
+        today |= {f"idle {seed}": IdleLog(seed, level).fill(300) for seed in range(LOGS)}
     done = subprocess.run(
         [sys.executable, "-m", "tests.compat.replay"],
         input=msgspec.msgpack.encode([replay.raws for replay in today.values()]),
