@@ -21,11 +21,13 @@ from pathlib import Path
 from typing import Final
 
 import lastgood
+from lastgood_server.chaos.aging import age, create_idle_rooms
 from lastgood_server.chaos.clients.http_client import SingleAttemptClient
 from lastgood_server.chaos.drill import FaultDrill, NobodyLeads
 from lastgood_server.chaos.game_day import rules
 from lastgood_server.chaos.game_day.backups import BackupRunner
 from lastgood_server.chaos.game_day.final_checks import FinalChecks
+from lastgood_server.chaos.game_day.healthy_deploy import TIMING
 from lastgood_server.chaos.game_day.history_checks import HistoryChecks
 from lastgood_server.chaos.game_day.incidents import Incidents
 from lastgood_server.chaos.game_day.operator import EventFailed, Operator
@@ -41,6 +43,9 @@ Schedule = list[tuple[float, Event]]  # events with the monotonic times at which
 ROUND_S: Final = 300.0  # a longer run repeats all events
 DEPLOY_S: Final = 10.0
 BACKUP_PAUSE_S: Final = 15.0
+AGE_HOURS: Final = 240
+# It covers the game's rooms and the additional idle ones, which stay out of the backups and remedies.
+AGED_PREFIX: Final = PREFIX.removesuffix("-")
 
 
 async def game_day(plan: Plan, drill: FaultDrill) -> None:
@@ -96,6 +101,7 @@ class GameDay:
         rounds = max(1, round(self._drill.seconds / ROUND_S))
         await self._traffic.prepare(has_tournament=self._plan.has_deploys)
         try:
+            await self._age_cluster()
             async with self._traffic.connections, asyncio.TaskGroup() as group:
                 group.create_task(self._traffic.run(self._plan.slowdown))
                 await self._history_checks.use_snapshots()
@@ -116,6 +122,15 @@ class GameDay:
             drill.fail(str(failure))
         else:
             self._checks.report_findings(self._completed_events, rounds)
+
+    async def _age_cluster(self) -> None:
+        """Gives every room the pending bulk operations of several days, before the game begins."""
+        trust = self._drill.cluster.trust()
+        urls = list(self._operator.urls.values())
+        async with lastgood.connect(urls, token=trust.token, cafile=trust.cafile, timing=TIMING) as store:
+            await create_idle_rooms(store, f"{AGED_PREFIX}.idle-")
+            await age(store, AGED_PREFIX, AGE_HOURS)
+        self._drill.say(f"the rooms have {AGE_HOURS} hourly labels, and the deploys and rollbacks of that time")
 
     async def _back_up_during(self, events_task: asyncio.Task[None]) -> None:
         plan = self._plan

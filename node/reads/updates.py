@@ -90,7 +90,7 @@ class UpdateReader(Reader):
         snapshotted_uids = chain.from_iterable(registry.bulk.taken[seq] for seq in bulk_seqs)
         parts = []
         for uid in islice(snapshotted_uids, start, start + limit):
-            space = registry.by_uid.get(uid)
+            space = registry.metadata_of(uid)
             if space is None:
                 continue
             for seq, snapshot_id in space.taken:

@@ -6,7 +6,7 @@ its function. The weights and overrides steer a run towards the bug.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Generator, Iterable, Iterator
 from typing import Any
 
 import msgspec
@@ -115,11 +115,13 @@ def opened_twice(patches: Patches) -> None:
     """An update can be opened on a space that already has an open update."""
     select_spaces = Updater._spaces_to_cover
 
-    def ignore_open_updates(self: Updater, *args: Any, **kwargs: Any) -> list[SpaceState] | Refusal:
+    def ignore_open_updates(
+        self: Updater, *args: Any, **kwargs: Any
+    ) -> Generator[None, None, list[SpaceState] | Refusal]:
         update_by_space = {space: space.update for space in self.registry.by_uid.values() if space.update}
         for space in update_by_space:
             space.update = NO_OPEN_UPDATE
-        spaces_or_refusal = select_spaces(self, *args, **kwargs)
+        spaces_or_refusal = yield from select_spaces(self, *args, **kwargs)
         for space, update in update_by_space.items():
             space.update = update
         return spaces_or_refusal
