@@ -9,7 +9,7 @@ from inspect import unwrap
 from unittest.mock import patch
 
 import pytest
-from hypothesis import HealthCheck, settings
+from hypothesis import HealthCheck, given, settings, strategies
 
 from lastgood import testing
 from tests.waiting import PATIENT_ENVIRON
@@ -46,8 +46,15 @@ def lastgood_store(lastgood_cluster):
     yield from unwrap(testing.lastgood_store)(lastgood_cluster)
 
 
+@pytest.fixture(scope="session")
+def initialized_hypothesis():
+    """Hypothesis checks during its first test that its random generator has a referrer. From Python 3.14 on, that check
+    fails once `gc.freeze` has hidden the referrer."""
+    given(strategies.none())(lambda _example: None)()
+
+
 @pytest.fixture(scope="module", autouse=True)
-def freeze_existing_objects():
+def freeze_existing_objects(initialized_hypothesis):
     """Simulated nodes collect garbage at every restart, which would otherwise scan all objects of earlier files."""
     gc.collect()
     gc.freeze()
