@@ -216,6 +216,22 @@ def test_save_needs_a_quorum_and_the_certificate_of_a_current_member(started, tm
     assert not (tmp_path / "refused").exists()
 
 
+@pytest.mark.promise(of="history")
+def test_repeated_save_has_the_newer_writes_and_refuses_another_cluster(started, tmp_path):
+    cluster = started()
+    directory = tmp_path / "save"
+    with connect(cluster) as store:
+        for gold in (1, 2):
+            store.put("room", {"gold": gold})
+            save(cluster, directory)
+    other_cluster = started()
+    assert "another cluster" in User(other_cluster, tmp_path).run(*save_command(other_cluster, directory), code=1)
+    cluster.stop()
+    restore(directory, cluster)
+    with connect(cluster) as store:
+        assert [store.get("room"), store.get("room", at="version:1")] == [{"gold": 2}, {"gold": 1}]
+
+
 def test_save_uses_no_raft_port_and_cannot_be_started_or_overwritten(started, tmp_path):
     cluster = started()
     user = User(cluster, tmp_path)

@@ -10,9 +10,19 @@ from lastgood.requests import ListStates
 from lastgood_server.cluster.answer import ProblemError
 from lastgood_server.cluster.service.pace import ListingQueue
 from lastgood_server.cluster.service.saved.listing import PAST_LISTINGS_MAX, StateListHandlers
-from lastgood_server.node.log.commands import BulkSnapshotOp, CreateSpaceOp, DeleteSpaceOp, TakeSnapshotsOp
+from lastgood_server.node.log.commands import (
+    BulkSnapshotOp,
+    CreateSpaceOp,
+    DeleteSpaceOp,
+    RollbackSpacesOp,
+    TakeSnapshotsOp,
+    Tick,
+    Tx,
+)
+from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.reads.long_reads import run_to_completion
 from lastgood_server.node.reads.past_listing import PastSpaces
+from lastgood_server.node.reads.pinned import InHistory
 from tests.unit.node.rig import Rig
 
 BARRIER = SimpleNamespace(run=lambda consistency, work, reply: work())
@@ -65,3 +75,22 @@ def test_latest_skips_the_snapshot_that_prepares_a_rollback():
     newest, requested, *_ = rig.machine.snapshots("room")
     assert (newest.reason, requested.label) == ("moment", "good")
     assert rig.machine.snapshot_reader.latest_id("room") == requested.id
+
+
+def test_time_before_a_pending_bulk_rollback_is_not_served_from_the_current_state():
+    """The rollback has not reached the room, so its own record shows no change since that time."""
+    rig = Rig(limits=StateLimits(update_spaces_max=1))
+    names = [f"room-{number:03}" for number in range(200)]
+    rig.apply(*map(CreateSpaceOp, names), *(Tx(name, [(0, b"good")]) for name in names))
+    rig.one(TakeSnapshotsOp(prefix="room-", label="good"))
+    rig.apply(*(Tx(name, [(0, b"evil")]) for name in names))
+    rig.now_ms += 1_000
+    rig.one(Tick())
+    spaces = PastSpaces(rig.machine, "room-", "")
+    moment = spaces.resolve_time(rig.now_ms + rig.clock_ahead_ms)
+    rig.now_ms += 1_000
+    rig.one(RollbackSpacesOp("@good", "room-"))
+    registry = rig.machine.registry
+    uid = registry.spaces.uid_of(names[-1])
+    assert registry.bulk.has_pending_rollback(registry.metadata_of(uid))
+    assert spaces.pin(names[-1], [uid], moment) == InHistory(moment.at_ms)

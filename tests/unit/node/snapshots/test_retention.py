@@ -255,3 +255,18 @@ def test_label_does_not_revert_to_an_older_bulk_snapshot_of_another_prefix(monke
     write(rig, b"monday", "room-1", "shop-1")
     assert not isinstance(rig.one(ops.RollbackSpacesOp("@good")), Refusal)
     assert (rig.bytes_of("room-1"), rig.bytes_of("shop-1")) == (b"monday", b"friday")
+
+
+@pytest.mark.parametrize("is_pinned_at_creation", [True, False])
+def test_pinned_snapshot_outlives_its_ttl_and_its_ring_until_it_is_unpinned(rig, is_pinned_at_creation):
+    rig.one(ops.TakeSnapshotsOp(prefix="room-", ttl_ms=1_000, pin="default" if is_pinned_at_creation else None))
+    (pinned_id,) = ids_of(rig)
+    if not is_pinned_at_creation:
+        rig.one(ops.PinSnapshotOp("room-1", str(pinned_id)))
+    rig.now_ms += 2_000
+    for _ in range(3):
+        rig.apply(ops.Tick(), ops.TakeSnapshotsOp(prefix="room-"))
+    write(rig, b"busy", "room-1")
+    assert rig.bytes_of("room-1", snapshot=str(pinned_id)) == b"friday"
+    rig.one(ops.PinSnapshotOp("room-1", str(pinned_id), pin=False))
+    assert pinned_id not in ids_of(rig)
