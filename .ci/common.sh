@@ -3,6 +3,7 @@
 
 unset PYTHONDONTWRITEBYTECODE # Thousands of processes would otherwise compile the same modules.
 export PIP_COMPILE=false      # Tests import only a small part of the installed packages.
+export PINS=${PINS:-required} # A pinned version that is unavailable must fail the run; see deploy/install.py.
 
 # COMMAND:PACKAGE for Debian. A test that needs a missing command is skipped, and reports what is missing.
 GATE_TOOLS=(

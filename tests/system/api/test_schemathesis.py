@@ -10,6 +10,8 @@ from __future__ import annotations
 import os
 
 import pytest
+
+pytest.importorskip("schemathesis")
 import requests
 import schemathesis
 from hypothesis import HealthCheck, Phase, given, settings

@@ -11,7 +11,7 @@ from deploy import install
 NOISE = "WARNING: Location 'file:///wheels/' is ignored: it is neither a file nor a directory."
 
 
-def run(program: str) -> int:
+def run(program: str) -> install.Outcome:
     return install.run_with_progress([sys.executable, "-c", program], "at first", time.monotonic())
 
 
@@ -29,21 +29,24 @@ def test_long_install_shows_progress(capsys, monkeypatch, tmp_path):
         f"import os, time; print({NOISE!r}); print('Collecting aiohttp==3', flush=True)\n"
         f"for _ in range(3000): os.path.exists({str(seen)!r}) or time.sleep(0.02)"
     )
-    assert run(program) == 0
+    assert run(program).status == 0
     shown = capsys.readouterr()
     assert "s  Collecting aiohttp==3" in shown.out
     assert "WARNING" not in shown.out + shown.err
 
 
-def test_failed_install_shows_the_error(capsys):
-    program = f"import sys; print({NOISE!r}); print('ERROR: No matching distribution', file=sys.stderr); sys.exit(3)"
-    assert run(program) == 3
-    assert capsys.readouterr().err == "ERROR: No matching distribution\n"
+def test_failed_install_shows_the_error(capsys, monkeypatch, tmp_path):
+    program = f"import sys; print({NOISE!r}); print('ERROR: No space left', file=sys.stderr); sys.exit(3)"
+    monkeypatch.setattr(install.Installer, "create_environment", lambda _installer: run(program))
+    assert install.main(str(tmp_path)) == 3
+    assert capsys.readouterr().err == "ERROR: No space left\n"
 
 
 def test_setup_stops_at_the_first_failure(capsys, monkeypatch, tmp_path):
     tried = []
-    monkeypatch.setattr(install, "run_with_progress", lambda command, what, begun: tried.append(command) or 4)
+    monkeypatch.setattr(
+        install, "run_with_progress", lambda command, what, begun: tried.append(command) or install.Outcome(4, "")
+    )
     assert install.main(str(tmp_path / "venv")) == 4
     assert tried == [[sys.executable, "-m", "venv", str(tmp_path / "venv")]]
     assert "installed" not in capsys.readouterr().out

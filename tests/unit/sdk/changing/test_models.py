@@ -9,6 +9,8 @@ from typing import Annotated, Any, Literal
 from uuid import UUID
 
 import pytest
+
+pytest.importorskip("pydantic")
 from pydantic import (
     AliasChoices,
     BaseModel,
