@@ -18,8 +18,32 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
       - run: sudo env "PATH=$PATH" CI=true .ci/run
+
+  # The two commands of the README, run by an ordinary user. deploy/install.py explains PINS.
+  python:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - {python: "3.11", pins: required}
+          - {python: "3.12", pins: required}
+          - {python: "3.13", pins: required}
+          - {python: "3.14", pins: required}
+          - {python: "3.15", pins: preferred} # Some pinned versions have no wheel for it.
+          - {python: "3.14", pins: none}
+    env:
+      PINS: ${{ matrix.pins }}
+    steps:
+      - uses: actions/checkout@v7
+      - uses: actions/setup-python@v7
+        with:
+          python-version: ${{ matrix.python }}
+      - run: make demo
+      - run: make test
 
   full:
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
@@ -44,6 +68,7 @@ jobs:
           - containers
           - no-tools
           - unprivileged
+          - pythons
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
       - run: sudo env "PATH=$PATH" CI=true .ci/full ${{ matrix.part }}

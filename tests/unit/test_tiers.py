@@ -186,6 +186,43 @@ def test_workflow_runs_every_part():
     assert workflow["jobs"]["full"]["strategy"]["matrix"]["part"] == output_lines("bash", ".ci/full", "--list")
 
 
+@pytest.fixture
+def repository(tmp_path):
+    """Returns a function that runs a shell command in a repository that has only our CI scripts."""
+    if shutil.which("git") is None:
+        pytest.skip("git is not installed")
+    shutil.copytree(ROOT / ".ci", tmp_path / ".ci")
+
+    def run(command):
+        git = 'git() { command git -c user.name=test -c user.email=test@localhost -c commit.gpgsign=false "$@"; }'
+        return subprocess.run(["bash", "-c", f"{git}; {command}"], cwd=tmp_path, capture_output=True, text=True)
+
+    run("git init -b main && git add . && git commit -m base").check_returncode()
+    return run
+
+
+def test_changed_selects_the_areas_of_committed_and_uncommitted_files(repository):
+    assert repository(".ci/full --changed --list").stdout == ""
+    repository("git switch -c work && touch constraints.txt && git add . && git commit -m pins").check_returncode()
+    repository("mkdir -p cluster/ui && touch cluster/ui/main.js").check_returncode()
+    console = "tests/system/operations/test_console.py"
+    assert repository(".ci/full --changed --list").stdout.split() == ["install", "pythons", console]
+    assert repository(".ci/full --changed HEAD --list").stdout.split() == [console]
+    assert repository(".ci/full --changed no-such-branch --list").returncode == 2
+
+
+def test_changed_selects_only_areas_that_exist(repository, tmp_path):
+    for top in ("wal", "node", "cluster", "sdk", "tools", "chaos", "deploy", "examples", "benchmarks", "docs", "tests"):
+        for directory, _, _ in os.walk(ROOT / top):
+            copy = tmp_path / Path(directory).relative_to(ROOT)
+            copy.mkdir(exist_ok=True)
+            (copy / "changed").touch()
+    areas = set(repository(".ci/full --changed --list").stdout.split())
+    paths = areas - set(output_lines("bash", ".ci/full", "--list"))
+    assert {"unit", "sim", "compat", "sqlite", "tests/system/backups"} <= areas
+    assert [path for path in paths if not (ROOT / path).exists()] == []
+
+
 @pytest.mark.slow
 def test_every_test_belongs_to_exactly_one_part():
     in_parts = sum((collect(".ci/full", part) for part in output_lines(".ci/full", "--list")), Counter())
