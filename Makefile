@@ -1,7 +1,8 @@
 # `make demo` and `make test` install what they need in .venv; nothing outside this directory is read.
-PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
+# An existing environment keeps its Python. deploy/install.py also reads PINS.
+PYTHON ?= $(if $(realpath $(BIN)/python),$(BIN)/python,python3)
 # Tests with real nodes spend much of their time waiting, so four workers keep two cores busy.
 WORKERS ?= 4
 SEEDS ?= 0:100
@@ -23,7 +24,7 @@ INSTALL := deploy/install.py constraints.txt pyproject.toml
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo test lint check sim chaos faults fuzz trust bench bench-transfer bench-hotupdate compose-partition damage example players up reference format wheels bom clean
+.PHONY: help setup demo test lint check sim chaos faults fuzz trust bench bench-transfer bench-hotupdate compose-partition damage example players up reference regenerate format wheels bom clean
 
 help:
 	@echo "Usage: make TARGET [VARIABLE=value ...]"
@@ -39,6 +40,7 @@ help:
 	@echo "  check              Run lint and the layer, unit and contract tests"
 	@echo "  test               Test each guarantee (5 minutes)"
 	@echo "  reference          Regenerate the reference pages in docs/"
+	@echo "  regenerate         Also regenerate unreleased golden files and stored data"
 	@echo "  wheels             Collect the wheels for an offline image build"
 	@echo "  bom                Write a software bill of materials"
 	@echo "  clean              Delete .venv, caches and results"
@@ -149,6 +151,11 @@ damage: setup
 reference: setup
 	@$(BIN)/python -m lastgood_server.tools.cli.reference docs
 	@$(BIN)/python -m lastgood_server.cluster.api.errorsdoc > docs/errors.md
+
+# Also regenerates the golden files and the stored data of the current feature level, unless a release has frozen them.
+regenerate: reference
+	@REGENERATE_GOLDEN=1 $(BIN)/python -m pytest -q $$(grep -rl --include='test_*.py' 'import assert_golden' tests)
+	@$(BIN)/python -m tests.compat.make_level
 
 format: setup
 	@$(BIN)/ruff format . && $(BIN)/ruff check --fix .

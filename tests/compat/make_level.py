@@ -1,6 +1,4 @@
-"""Generates the stored data of the current feature level for tests/compat/test_stored_levels.py:
-
-    python -m tests.compat.make_level
+"""Generates the stored data of the current feature level for test_stored_levels.py. `make regenerate` runs it.
 
 It writes `level-N/data.tar.xz`, which holds the directory of a stopped three-node cluster (`@DATA@` stands for its
 path), and `facts.json`, which describes the content. Regenerate the data whenever the format of an unreleased level
@@ -21,6 +19,7 @@ from typing import Any
 import lastgood
 from lastgood_server.node.log.levels import LEVEL
 from lastgood_server.tools.local import LocalCluster
+from tests.compat.releases import is_released
 
 SPACES = 1_030  # more than one snapshot names: each takes its own when it first changes
 SETTINGS = {
@@ -91,6 +90,9 @@ async def fill(endpoints: list[str]) -> dict[str, Any]:
 
 def main() -> None:
     out = Path(__file__).parent / f"level-{LEVEL}"
+    if is_released(LEVEL):
+        print(f"feature level {LEVEL} is released, so its stored data is frozen")
+        return
     with tempfile.TemporaryDirectory() as folder:
         data = Path(folder) / "data"
         cluster = LocalCluster.create(data, settings=SETTINGS)

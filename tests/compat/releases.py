@@ -29,6 +29,11 @@ def releases_since(first: str) -> list[str]:
     return VERSIONS[VERSIONS.index(first) :]
 
 
+def is_released(level: int) -> bool:
+    """Returns whether a release has frozen the formats of this feature level."""
+    return level <= LEVELS[LAST]
+
+
 def environ_of(release: str) -> dict[str, str]:
     """Returns the environment in which Python imports that release. All tests share one unpacked copy and its bytecode:
     to compile a release takes longer than most of them."""

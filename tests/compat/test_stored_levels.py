@@ -1,6 +1,6 @@
 """Data stored at each feature level since 3 opens completely, and operations that were in progress continue.
 
-tests/compat/make_level.py generates the data of the current level.
+`make regenerate` generates the data of the current level.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import pytest
 
 import lastgood
 from lastgood_server.node.log.levels import LEVEL
-from tests.compat.stored import compare, node_command_at, opened, read_facts
+from tests.compat.stored import compare, level_directory, node_command_at, opened, read_facts
 
 
 @pytest.mark.cluster
@@ -22,7 +22,7 @@ from tests.compat.stored import compare, node_command_at, opened, read_facts
 def test_data_of_each_level_opens_and_pending_operations_continue(level: int, tmp_path: Path) -> None:
     """The nodes start an hour after they were stopped, because the archive retains per-second
     samples only for a day."""
-    files = Path(__file__).parent / f"level-{level}"
+    files = level_directory(level)
     facts = read_facts(files)
     stopped_s = datetime.fromisoformat(max(facts["moments"])).timestamp()
     with opened(files, tmp_path, command=node_command_at(stopped_s + 3_600)) as (_, cluster):

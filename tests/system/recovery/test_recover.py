@@ -24,6 +24,7 @@ from lastgood_server.tools.cli.main import cli
 from lastgood_server.tools.cli.nodes.recover_storage import inspect_survivor
 from lastgood_server.tools.local import LocalClusterError
 from tests import tars
+from tests.compat.stored import level_directory
 from tests.system.contract_client import get, get_json
 from tests.system.recovering import recover, set_cluster
 from tests.system.users import User
@@ -31,7 +32,6 @@ from tests.waiting import until
 
 pytestmark = pytest.mark.cluster
 PATIENCE_S = 60
-STORED = Path(__file__).parents[2] / "compat" / f"level-{LEVEL}" / "data.tar.xz"  # of stopped nodes
 RESET_TO_BEFORE = """
 import json, sys
 for case in map(json.loads, sys.stdin):
@@ -182,7 +182,7 @@ def test_versions_counts_and_repairs_reach_across_recoveries(started, tmp_path: 
 
 def test_interrupted_recovery_can_be_rerun(tmp_path: Path) -> None:
     """Rerunning the command either completes the recovery or reports that it is already complete."""
-    tars.unpack(STORED, tmp_path)
+    tars.unpack(level_directory(LEVEL) / "data.tar.xz", tmp_path)
     codes = []
     for steps in count():
         copy = shutil.copytree(tmp_path / "data" / "n1" / "data", tmp_path / f"copy-{steps}")

@@ -18,13 +18,10 @@ from lastgood_server.wal.frame import (
 )
 from lastgood_server.wal.journal import JournalConfig, RaftJournal
 from lastgood_server.wal.undo_log import UndoConfig, UndoLog
+from tests.golden_files import assert_golden
 
 GOLDEN = Path(__file__).parents[2] / "golden" / "wal"
 CONFIG = JournalConfig(bytes_max=32768, segment_bytes=8192)
-
-
-def golden(name: str, found: bytes) -> None:
-    assert (GOLDEN / name).read_bytes() == found, f"{name} is written differently now: that needs a new version"
 
 
 class FixedSalt(SimDisk):
@@ -61,11 +58,11 @@ def undo_file() -> bytes:
 
 
 def test_journal_segment_matches_golden_file():
-    golden("journal-every-kind.bin", journal_file())
+    assert_golden(GOLDEN / "journal-every-kind.bin", journal_file())
 
 
 def test_undo_segment_matches_golden_file():
-    golden("undo-two-records.bin", undo_file())
+    assert_golden(GOLDEN / "undo-two-records.bin", undo_file())
 
 
 def test_frame_matches_documented_layout():
@@ -96,7 +93,7 @@ def test_segment_header_round_trips_and_invalid_headers_are_rejected():
     assert unpack_segment_header(pack_segment_header(head), "p", LogKind.JOURNAL) == head
     head = head._replace(terms=((1, 0), (2, 3), (70, 4)))
     raw = pack_segment_header(head)
-    golden("segment-head-with-terms.bin", raw)
+    assert_golden(GOLDEN / "segment-head-with-terms.bin", raw)
     assert unpack_segment_header(raw, "p", LogKind.JOURNAL) == head
     with pytest.raises(Corrupt):
         unpack_segment_header(raw, "p", LogKind.UNDO)

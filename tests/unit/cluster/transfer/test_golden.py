@@ -29,15 +29,12 @@ from lastgood_server.cluster.transfer.manifest import (
 )
 from lastgood_server.cluster.transfer.progress_file import ProgressFile, ProgressRecord, SlotPlan, encode_plan, spans_of
 from lastgood_server.cluster.transfer.undo_refs import encode_refs
+from tests.golden_files import assert_golden
 from tests.unit.cluster.transfer.columns import Columns
 
 # Nodes of release 0.2 tell more, which says nothing to this one.
 OLDER_TELL = {"total_bytes": 1 << 30, "done_bytes": 4096, "link": "limited", "limit_bytes_per_s": 1_000_000}
 GOLDEN = Path(__file__).parents[3] / "golden" / "transfer"
-
-
-def golden(name: str, found: bytes) -> None:
-    assert (GOLDEN / name).read_bytes() == found, f"{name} is written differently now: that needs a new version"
 
 
 def every_frame() -> bytes:
@@ -151,10 +148,10 @@ def progress() -> bytes:
 
 
 def test_frames_match_golden_files():
-    golden("frames.bin", every_frame())
-    golden("page-frames.bin", page_frames())
-    golden("repair-frames.bin", repair_frames())
-    golden("codec-frames.bin", codec_frames())
+    assert_golden(GOLDEN / "frames.bin", every_frame())
+    assert_golden(GOLDEN / "page-frames.bin", page_frames())
+    assert_golden(GOLDEN / "repair-frames.bin", repair_frames())
+    assert_golden(GOLDEN / "codec-frames.bin", codec_frames())
 
 
 def test_progress_report_of_an_older_release_is_decoded():
@@ -170,15 +167,15 @@ def test_welcome_without_codecs_defaults_to_raw_and_lz4():
 
 def test_manifest_matches_golden_file():
     raw = encode_manifest(manifest())
-    golden("manifest.bin", raw)
+    assert_golden(GOLDEN / "manifest.bin", raw)
     assert decode_manifest((GOLDEN / "manifest.bin").read_bytes()).digest == manifest().digest
 
 
 def test_leaf_entries_match_golden_file():
     raw = encode_leaf(7, entries(), compress=False) + encode_leaf(8, entries(), since=1000)
-    golden("leaf-entries.bin", raw)
+    assert_golden(GOLDEN / "leaf-entries.bin", raw)
     assert [leaf_id for leaf_id, *_ in decode_leaves((GOLDEN / "leaf-entries.bin").read_bytes())] == [7, 8]
 
 
 def test_progress_file_matches_golden_file():
-    golden("progress.bin", progress())
+    assert_golden(GOLDEN / "progress.bin", progress())

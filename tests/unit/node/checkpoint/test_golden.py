@@ -62,6 +62,7 @@ from lastgood_server.node.state.roots import hash_leaf
 from lastgood_server.node.tables import bulk
 from lastgood_server.wal.checks import Corrupt
 from lastgood_server.wal.disk import RealDisk
+from tests.golden_files import assert_golden
 from tests.unit.node.durable import DurableNode
 from tests.unit.node.rig import HEAP_OPTIONS
 
@@ -103,7 +104,7 @@ def test_level_1_rows_match_golden_file(tmp_path):
         "kv_log",
         "mark",
     }
-    assert found == GOLDEN.read_text(), "the checkpoint is written differently now: that needs a new version"
+    assert_golden(GOLDEN, found)
 
 
 def test_key_rows_match_golden_file(tmp_path):
@@ -112,8 +113,7 @@ def test_key_rows_match_golden_file(tmp_path):
     node.apply(KvOp([KvStep("set", "a/b", b"\x00\xff", 2**64 - 1), KvStep("set", "c", b"1")]), now_ms=1_001)
     node.apply(KvOp([KvStep("set", "a/b", b"2"), KvStep("delete", "c")]), now_ms=1_002)
     node.checkpoint()
-    expected = (GOLDEN.parent / "checkpoint-kv.txt").read_text()
-    assert listing(node, ("kv", "kv_log")) == expected, "keys are written differently now: that needs a new version"
+    assert_golden(GOLDEN.parent / "checkpoint-kv.txt", listing(node, ("kv", "kv_log")))
 
 
 def test_bulk_operation_rows_match_golden_file(tmp_path):
@@ -123,8 +123,7 @@ def test_bulk_operation_rows_match_golden_file(tmp_path):
     node.apply(TakeSnapshotsOp(prefix="", label="good"), OpenUpdateOp("v2", 5_000, prefix=""), now_ms=1_002)
     node.apply(Tx("a", [(0, b"bad")]), AbortUpdateOp(1, reason="red"), now_ms=1_003)
     node.checkpoint()
-    expected = (GOLDEN.parent / "checkpoint-marks.txt").read_text()
-    assert listing(node, ("mark",)) == expected, "bulk operations are written differently now: that needs a new version"
+    assert_golden(GOLDEN.parent / "checkpoint-marks.txt", listing(node, ("mark",)))
 
 
 def test_clock_rows_match_golden_file(tmp_path):
@@ -136,8 +135,7 @@ def test_clock_rows_match_golden_file(tmp_path):
     node.apply(DeleteSpaceOp("a"), now_ms=2_501)
     node.apply(Tick(), now_ms=2_502)
     node.checkpoint()
-    expected = (GOLDEN.parent / "checkpoint-clock.txt").read_text()
-    assert listing(node, ("clock", "space")) == expected, "times are written differently now: that needs a new version"
+    assert_golden(GOLDEN.parent / "checkpoint-clock.txt", listing(node, ("clock", "space")))
 
 
 def test_rollback_rows_match_golden_file(tmp_path):
@@ -158,8 +156,7 @@ def test_rollback_rows_match_golden_file(tmp_path):
     node.checkpoint()
     for space in map(node.machine.registry.by_name.get, names.values()):
         assert space.rollbacks == ((3, 1, 0), (4, 1, 1 << 32 | crc32(b"/gold")), (5, 1, 1))
-    expected = (GOLDEN.parent / "checkpoint-rollbacks.txt").read_text()
-    assert listing(node, (SPACE, "mark")) == expected, "rollbacks are written differently now: that needs a new version"
+    assert_golden(GOLDEN.parent / "checkpoint-rollbacks.txt", listing(node, (SPACE, "mark")))
 
 
 def test_last_change_rows_match_golden_file(tmp_path):
@@ -170,7 +167,7 @@ def test_last_change_rows_match_golden_file(tmp_path):
     node.apply(Tx("a", [(0, b"good")]), Tx("b", [(leaf << 20, b"good") for leaf in range(65)]), now_ms=1_002)
     node.checkpoint()
     found = listing(node, ("state", SPACE))
-    assert found == (GOLDEN.parent / "checkpoint-changed.txt").read_text(), "that needs a new version"
+    assert_golden(GOLDEN.parent / "checkpoint-changed.txt", found)
     packed = bytes.fromhex(next(line for line in found.splitlines() if line.startswith(SPACE)).split()[2])
     stamp_stop = 156 + 5 + 16 + 44 + unpack_from("<I", packed, 10)[0]  # one leaf, entry and undo record
     assert (packed[0], unpack_from("<QQQ", packed, stamp_stop - 24)) == (2, (3, 1_001_002, 0))
@@ -187,8 +184,7 @@ def test_retention_rows_match_golden_file(tmp_path, monkeypatch):
     for label in ("v1", "v2"):
         node.apply(TakeSnapshotsOp(prefix="", label=label), now_ms=1_004)
     node.checkpoint()
-    golden_rows = (GOLDEN.parent / "checkpoint-retention.txt").read_text()
-    assert listing(node, (SPACE, "mark")) == golden_rows, "a change of these rows needs a new feature level"
+    assert_golden(GOLDEN.parent / "checkpoint-retention.txt", listing(node, (SPACE, "mark")), level=SNAPSHOT_ORIGINS)
 
 
 def test_blob_row_with_holes_matches_golden_file(tmp_path):
@@ -202,7 +198,7 @@ def test_blob_row_with_holes_matches_golden_file(tmp_path):
     book.move_blob(2, book.needed_parts(2))
     node.checkpoint()
     found = listing(node, ("blob",))
-    assert found == (GOLDEN.parent / "checkpoint-holes.txt").read_text(), "that needs a new version"
+    assert_golden(GOLDEN.parent / "checkpoint-holes.txt", found)
     pieces = msgspec.msgpack.decode(bytes.fromhex(found.split()[2])[:-4])
     assert [(position != 0, nbytes) for position, nbytes in pieces] == [(False, 194), (True, 194)] * 2
 
@@ -244,8 +240,7 @@ def test_packed_space_rows_match_golden_file(tmp_path):
     node.apply(Tx("a", [(0, memoryview(b"PAGE"))]), RollbackOp("a", snapshot="1"), now_ms=1_003)
     node.checkpoint()
     assert not list(node.storage.store.rows(LEAF))
-    expected = (GOLDEN.parent / "checkpoint-packed.txt").read_text()
-    assert listing(node, (SPACE,)) == expected, "spaces are packed differently now: that needs a new version"
+    assert_golden(GOLDEN.parent / "checkpoint-packed.txt", listing(node, (SPACE,)))
 
 
 def test_packed_space_matches_documented_layout(tmp_path):

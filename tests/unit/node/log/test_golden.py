@@ -84,6 +84,7 @@ from lastgood_server.node.log.results import EventRecord, HolderRecord
 from lastgood_server.node.pages.damage import LocalCorruption
 from lastgood_server.node.pages.digest import leaf_digest, page_digest, root_digest, zero_leaf_digest
 from lastgood_server.node.undo.record import HAS_TRUNCATED_TAIL, ROLLBACK, SETS_SIZE, TX, decode_record
+from tests.golden_files import assert_golden
 from tests.unit.node.rig import Rig
 
 CONFIGURATION = Configuration(
@@ -94,10 +95,6 @@ CONFIGURATION = Configuration(
     ),
 )
 GOLDEN = Path(__file__).parents[3] / "golden" / "node"
-
-
-def golden(name: str, found: bytes) -> None:
-    assert (GOLDEN / name).read_bytes() == found, f"{name} is written differently now: that needs a new version"
 
 
 def every_operation() -> bytes:
@@ -134,42 +131,42 @@ def every_operation() -> bytes:
 
 def test_basic_operation_encoding_is_stable():
     raw = every_operation()
-    golden("command-every-operation.bin", raw)
+    assert_golden(GOLDEN / "command-every-operation.bin", raw)
     command = decode_command((GOLDEN / "command-every-operation.bin").read_bytes())
     assert encode_command(command.operations, stamp_ms=command.stamp_ms, wall_ms=command.wall_ms) == raw
 
 
 def test_audit_encoding_is_stable():
     raw = encode_command([Audit()], stamp_ms=1, wall_ms=2)
-    golden("command-audit.bin", raw)
+    assert_golden(GOLDEN / "command-audit.bin", raw)
     assert decode_command(raw).operations == [Audit()]
 
 
 def test_adopt_encoding_is_stable():
     adopt = AdoptOp("a", ".receive-" + "0a" * 16, "7", Key("k", b"\x04" * 16), 3, 9, "why", "come")
     raw = encode_command([adopt, AdoptOp("a", "b", "@v1")], stamp_ms=1, wall_ms=2)
-    golden("command-adopt.bin", raw)
+    assert_golden(GOLDEN / "command-adopt.bin", raw)
     assert decode_command(raw).operations == [adopt, AdoptOp("a", "b", "@v1")]
 
 
 def test_recall_encoding_is_stable():
     recall = RecallOp("a", ".receive-" + "0a" * 16, "7", Key("k", b"\x04" * 16), 3, 9, "why", None, 5)
     raw = encode_command([recall], stamp_ms=1, wall_ms=2)
-    golden("command-recall.bin", raw)
+    assert_golden(GOLDEN / "command-recall.bin", raw)
     assert decode_command(raw).operations == [recall]
 
 
 def test_recovery_encoding_is_stable():
     recovery = RefoundOp("games-2", "0123456789abcdef")
     raw = encode_command([recovery], stamp_ms=1, wall_ms=2)
-    golden("command-recovery.bin", raw)
+    assert_golden(GOLDEN / "command-recovery.bin", raw)
     assert decode_command(raw).operations == [recovery]
 
 
 def test_cluster_restore_encoding_is_stable():
     restore = RestoreClusterOp("staging", "0123456789abcdef", epoch_offset=1 << 38, is_copy=True)
     raw = encode_command([restore], stamp_ms=1, wall_ms=2)
-    golden("command-restore-cluster.bin", raw)
+    assert_golden(GOLDEN / "command-restore-cluster.bin", raw)
     assert decode_command(raw).operations == [restore]
 
 
@@ -185,7 +182,7 @@ def update_operations() -> bytes:
 
 def test_update_encoding_is_stable():
     raw = update_operations()
-    golden("command-updates.bin", raw)
+    assert_golden(GOLDEN / "command-updates.bin", raw)
     command = decode_command(raw)
     assert encode_command(command.operations, stamp_ms=1, wall_ms=2) == raw
 
@@ -193,7 +190,7 @@ def test_update_encoding_is_stable():
 def test_held_update_encoding_is_stable():
     opened = OpenHeldUpdateOp("v2", 5000, ["a"], None, Key("k", b"\x05" * 16), 3, HolderRecord("me", 1000), "a/")
     raw = encode_command([opened], stamp_ms=1, wall_ms=2)
-    golden("command-held-update.bin", raw)
+    assert_golden(GOLDEN / "command-held-update.bin", raw)
     assert decode_command(raw).operations == [opened]
 
 
@@ -201,7 +198,7 @@ def test_extend_update_encoding_is_stable():
     steps = [KvStep("cas", "route/a/current", b"v2", 0, 7)]
     extended = ExtendUpdateOp(3, 5000, ["a"], True, Key("k", b"\x05" * 16), steps, "10 %")
     raw = encode_command([extended], stamp_ms=1, wall_ms=2)
-    golden("command-extend-update.bin", raw)
+    assert_golden(GOLDEN / "command-extend-update.bin", raw)
     assert decode_command(raw).operations == [extended]
 
 
@@ -219,7 +216,7 @@ def test_bulk_operation_encoding_is_stable():
         AbsenceOp("n3", 63_000, "refused"),
     ]
     raw = encode_command(operations, stamp_ms=1, wall_ms=2)
-    golden("command-many.bin", raw)
+    assert_golden(GOLDEN / "command-many.bin", raw)
     assert decode_command(raw).operations == operations
 
 
@@ -230,7 +227,7 @@ def test_replacement_encoding_is_stable():
     )
     operations = [replace, PrepareSpacesOp(9, [one], {4096: 3})]
     raw = encode_command(operations, stamp_ms=1, wall_ms=2)
-    golden("command-replace.bin", raw)
+    assert_golden(GOLDEN / "command-replace.bin", raw)
     assert decode_command(raw).operations == operations
 
 
@@ -240,7 +237,7 @@ def test_partial_replacement_encoding_is_stable():
         ReplacePartsOp("@good", [one], {4096: 3}, "room-", "gold", everywhere=True, steps=[KvStep("set", "k")])
     ]
     raw = encode_command(operations, stamp_ms=1, wall_ms=2)
-    golden("command-parts.bin", raw)
+    assert_golden(GOLDEN / "command-parts.bin", raw)
     assert decode_command(raw).operations == operations
 
 
@@ -251,21 +248,21 @@ def test_owner_operation_encoding_is_stable():
         OwnedAdoptOp("a", "b", "@v1", WithCaller("ci"), 7, owner=7),
     ]
     raw = encode_command(operations, stamp_ms=1, wall_ms=2)
-    golden("command-owner.bin", raw)
+    assert_golden(GOLDEN / "command-owner.bin", raw)
     assert decode_command(raw).operations == operations
 
 
 def test_delete_copy_encoding_is_stable():
     operations = [DeleteCopyOp("a", WithCaller("ci"), 7)]
     raw = encode_command(operations, stamp_ms=1, wall_ms=2)
-    golden("command-copy.bin", raw)
+    assert_golden(GOLDEN / "command-copy.bin", raw)
     assert decode_command(raw).operations == operations
 
 
 def test_conditional_delete_encoding_is_stable():
     operations = [DeleteUnchangedOp("a", WithCaller("ci"), 7, (5, 7, 12))]
     raw = encode_command(operations, stamp_ms=1, wall_ms=2)
-    golden("command-unchanged.bin", raw)
+    assert_golden(GOLDEN / "command-unchanged.bin", raw)
     assert decode_command(raw).operations == operations
 
 
@@ -275,7 +272,7 @@ def test_guarded_creation_encoding_is_stable():
         GuardedRestoreOp("a", WithCaller("ci"), 5, "v2"),
     ]
     raw = encode_command(operations, stamp_ms=1, wall_ms=2)
-    golden("command-guarded.bin", raw)
+    assert_golden(GOLDEN / "command-guarded.bin", raw)
     assert decode_command(raw).operations == operations
 
 
@@ -284,7 +281,7 @@ def test_creating_transaction_encoding_is_stable():
     assert decode_command((GOLDEN / "command-creating.bin").read_bytes()).operations == operations
     operations[0].if_note_crc = 7
     raw = encode_command(operations, stamp_ms=1, wall_ms=2)
-    golden("command-creating-note.bin", raw)
+    assert_golden(GOLDEN / "command-creating-note.bin", raw)
     assert decode_command(raw).operations == operations
 
 
@@ -292,15 +289,15 @@ def test_joint_transaction_encoding_is_stable():
     parts = [Tx("a", [(0, memoryview(b"x"))], etag=(5, 7, 12), size=1), OwnedTx("b", [], size=9, owner=8)]
     operations = [JointTx(parts, "7" * 32, Key("k", bytes(16)))]
     raw = encode_command(operations, stamp_ms=1, wall_ms=2)
-    golden("command-joint.bin", raw)
+    assert_golden(GOLDEN / "command-joint.bin", raw)
     assert decode_command(raw).operations == operations
-    golden("retry-key.bin", retry_key(operations[0]).key.encode())
+    assert_golden(GOLDEN / "retry-key.bin", retry_key(operations[0]).key.encode())
 
 
 def test_random_session_encoding_is_stable():
     operations = [OpenDrawnSessionOp(WithCaller("ci"), 2**62 + 7)]
     raw = encode_command(operations, stamp_ms=1, wall_ms=2)
-    golden("command-drawn.bin", raw)
+    assert_golden(GOLDEN / "command-drawn.bin", raw)
     assert decode_command(raw).operations == operations
 
 
@@ -309,14 +306,14 @@ def test_key_operation_encoding_is_stable():
     turn = RollbackKvOp("a/", 7, WithCaller("ci"), "why")
     operations = [KvOp(steps, Key("k", b"\x08" * 16)), KvOp(steps[:1]), turn]
     raw = encode_command(operations, stamp_ms=1, wall_ms=2)
-    golden("command-kv.bin", raw)
+    assert_golden(GOLDEN / "command-kv.bin", raw)
     assert decode_command(raw).operations == operations
 
 
 def test_key_undo_encoding_is_stable():
     operations = [UndoKvOp("a/", 7, WithCaller("ci"), "why")]
     raw = encode_command(operations, stamp_ms=1, wall_ms=2)
-    golden("command-kv-undo.bin", raw)
+    assert_golden(GOLDEN / "command-kv-undo.bin", raw)
     assert decode_command(raw).operations == operations
 
 
@@ -327,7 +324,7 @@ def test_caller_encoding_is_stable():
         DeleteSpaceOp("b", WithCaller("ci")),
     ]
     raw = encode_command(operations, stamp_ms=1, wall_ms=2)
-    golden("command-asker.bin", raw)
+    assert_golden(GOLDEN / "command-asker.bin", raw)
     assert decode_command(raw).operations == operations
 
 
@@ -338,21 +335,21 @@ def test_author_encoding_is_stable():
         DeleteSpaceOp("b", Authored(Author(None, "curl/8.5", "::1"))),
     ]
     raw = encode_command(operations, stamp_ms=1, wall_ms=2)
-    golden("command-authored.bin", raw)
+    assert_golden(GOLDEN / "command-authored.bin", raw)
     assert decode_command(raw).operations == operations
 
 
 def test_set_policy_encoding_is_stable():
     change = SetPolicyOp("a", {"ring": 3, "ttl_s": None}, Key("k", b"\x06" * 16), 3)
     raw = encode_command([change], stamp_ms=1, wall_ms=2)
-    golden("command-policy.bin", raw)
+    assert_golden(GOLDEN / "command-policy.bin", raw)
     assert decode_command(raw).operations == [change]
 
 
 def test_configuration_encoding_is_stable():
     configure = Configure(CONFIGURATION, Key("k", b"\x03" * 16))
     raw = encode_command([configure], stamp_ms=1, wall_ms=2)
-    golden("command-configure.bin", raw)
+    assert_golden(GOLDEN / "command-configure.bin", raw)
     assert raw[1] == 1, "consensus finds it by its header"
     assert decode_command(raw).operations == [configure] and configuration_of(raw) == configure
     assert configuration_of(every_operation()) is None
@@ -366,7 +363,7 @@ def test_configuration_encoding_is_stable():
 def test_raise_level_encoding_is_stable():
     raised = RaiseLevel(Build(2, "0.2.0"))
     raw = encode_command([raised], stamp_ms=1, wall_ms=2)
-    golden("command-level.bin", raw)
+    assert_golden(GOLDEN / "command-level.bin", raw)
     assert raw[1] == 2, "a build that can't do the level finds it by its header"
     assert decode_command(raw).operations == [raised] and required_build_of(raw) == raised.build
     assert required_build_of(every_operation()) is None and configuration_of(raw) is None
@@ -395,7 +392,7 @@ def records() -> list[memoryview]:
 
 def test_undo_record_encoding_is_stable():
     found = records()
-    golden("undo-records.bin", b"".join(found))
+    assert_golden(GOLDEN / "undo-records.bin", b"".join(found))
     first, second, turn = [decode_record(raw) for raw in found]
     heads = [record.head for record in (first, second, turn)]
     assert [(head.kind, head.lvc, head.seq) for head in heads] == [(TX, 1, 1), (TX, 2, 2), (ROLLBACK, 3, 5)]
@@ -415,7 +412,7 @@ def test_truncated_tail_undo_record_encoding_is_stable():
     rig.one(RaiseLevel(Build(TAIL_UNDO_RECORDS, "")))
     rig.apply(CreateSpaceOp("a"), Tx("a", [(0, b"0123456789")]), Tx("a", [(1, b"ab")], size=5))
     raw = rig.machine.registry.undo_index.read_raw(rig.machine.registry.by_name["a"].window, 2)
-    golden("undo-record-tail.bin", bytes(raw))
+    assert_golden(GOLDEN / "undo-record-tail.bin", bytes(raw))
     record = decode_record(raw)
     assert (record.head.flags, record.head.seq, record.head.seq_stop) == (SETS_SIZE | HAS_TRUNCATED_TAIL, 2, 4)
     assert [(image.offset, image.length, bytes(image.before)) for image in record.ranges] == [
@@ -448,7 +445,7 @@ def story_events() -> bytes:
 
 
 def test_event_encoding_is_stable():
-    golden("events.bin", story_events())
+    assert_golden(GOLDEN / "events.bin", story_events())
     found = msgspec.msgpack.decode((GOLDEN / "events.bin").read_bytes(), type=list[EventRecord])
     back = ["snapshot.created", "rollback.confirmed"]
     opened = ["snapshot.created", "update.opened"]
@@ -468,18 +465,7 @@ def test_digests_match_the_documented_format():
     root = root_digest(4096, 77, [(0, zero_leaf_digest(4096)), (3, leaf)])
     body = (4096).to_bytes(8, "big") + (77).to_bytes(8, "big") + (3).to_bytes(8, "big") + leaf
     assert root == digest("lastgood v1 root", body)
-    golden("digests.bin", page_digest(page) + leaf + root)
-
-
-if __name__ == "__main__":
-    GOLDEN.mkdir(exist_ok=True)
-    (GOLDEN / "command-every-operation.bin").write_bytes(every_operation())
-    (GOLDEN / "command-updates.bin").write_bytes(update_operations())
-    (GOLDEN / "undo-records.bin").write_bytes(b"".join(records()))
-    (GOLDEN / "events.bin").write_bytes(story_events())
-    page = page_digest(b"p" * 4096)
-    leaf = leaf_digest(page * 256)
-    (GOLDEN / "digests.bin").write_bytes(page + leaf + root_digest(4096, 77, [(3, leaf)]))
+    assert_golden(GOLDEN / "digests.bin", page_digest(page) + leaf + root)
 
 
 def test_archive_block_encoding_is_stable():
@@ -500,7 +486,7 @@ def test_archive_block_encoding_is_stable():
         Run.of(changes.metadata, 0), changes, b"0123456789", keep_beyond_prefix=True, prefix_bytes=4096
     ).records
     encoded = blocks.encode(entries, changes, zstandard.ZstdCompressor())
-    golden("archive-block.bin", b"".join(map(zstandard.decompress, encoded)))
+    assert_golden(GOLDEN / "archive-block.bin", b"".join(map(zstandard.decompress, encoded)))
     block = blocks.Block(encoded, zstandard.ZstdDecompressor())
     assert [block.stored_run(0), block.stored_run(1)] == entries and block.ids(block.change_rows(0))[0] == b"first"
     states = [(lvc, bytes(state[:size])) for lvc, size, state in block.states_newest_first(0)]

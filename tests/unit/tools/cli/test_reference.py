@@ -14,7 +14,7 @@ DOCS = Path(__file__).parents[4] / "docs"
 
 @pytest.mark.parametrize("name", PAGES)
 def test_reference_page_is_up_to_date(name):
-    assert (DOCS / name).read_text(encoding="utf-8") == PAGES[name](), "run `make reference`"
+    assert (DOCS / name).read_text(encoding="utf-8") == PAGES[name](), "run `make regenerate`"
 
 
 def test_signature_shows_defaults_and_keyword_only_parameters():
