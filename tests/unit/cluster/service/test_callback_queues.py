@@ -56,15 +56,16 @@ def test_fatal_error_in_a_callback_still_halts_the_node(error):
 
 async def test_stack_depth_does_not_grow_with_the_number_of_reads_that_queue_another_read():
     barrier, replica = barrier_with_stopped_clock()
-    depths, errors = [], []
+    depths, second_reads = [], []
 
     def read_again():
-        barrier.run("stale", lambda: depths.append(sum(1 for _ in traceback.walk_stack(None))), errors.append)
+        depths.append(len(traceback.extract_stack()))
+        second_reads.append(start_read(barrier, "stale"))
 
     for _ in range(100):
-        barrier.run("linearizable", read_again, errors.append)
+        barrier.run("linearizable", read_again, fail)
     (await asked(replica))(7)
-    assert (len(depths), errors) == (100, [])
+    assert second_reads == [["read"]] * 100
     assert min(depths) == max(depths)
 
 
