@@ -14,8 +14,9 @@ import importlib.metadata
 import importlib.util
 from collections.abc import Callable
 from functools import lru_cache
+from importlib.machinery import ModuleSpec, SourceFileLoader
 from pathlib import Path
-from types import CodeType, ModuleType, SimpleNamespace
+from types import CodeType, SimpleNamespace
 from typing import Any, Final, NoReturn
 
 from lastgood_server.wal.checks import FailStop
@@ -115,7 +116,9 @@ def check_installed() -> None:
 def load_engine(*, now: Callable[[], float], random: Callable[[], float], journal: object) -> Any:
     """Loads a fresh copy of the engine's module, which uses the given clock, randomness and journal."""
     code, path = _checked_code()
-    module = ModuleType(f"{PACKAGE}.syncobj_of_lastgood")
+    name = f"{PACKAGE}.syncobj_of_lastgood"
+    # From Python 3.15 on, formatting a traceback warns about a module without a loader.
+    module = importlib.util.module_from_spec(ModuleSpec(name, SourceFileLoader(name, path), origin=path))
     module.__package__ = PACKAGE
     module.__file__ = path
     exec(code, module.__dict__)  # the library's own file, whose hash was checked

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from hashlib import sha256
 from typing import Any, Final
 from urllib.parse import quote, unquote
@@ -18,6 +18,12 @@ LABEL_CHARS_MAX: Final = 128
 def ensure_list(values: Any) -> list[Any]:
     """Returns `values` as a list. Users may pass a single name, number or handle where a list is expected."""
     return [values] if isinstance(values, str) or not isinstance(values, Iterable) else list(values)
+
+
+def common_prefix(names: Collection[str]) -> str:
+    """Returns the longest prefix of all names. Python 3.15 deprecates `os.path.commonprefix`."""
+    first, last = min(names, default=""), max(names, default="")
+    return next((first[:position] for position, char in enumerate(first) if char != last[position]), first)
 
 
 def snapshot_text(target: int | str) -> str:
