@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 from lastgood.errors import LastgoodError
+from lastgood.hotswap.imports import clear_aliased_names
 from lastgood.hotswap.tick_timings import JUDGED_TICKS_MIN
 
 
@@ -151,8 +152,10 @@ def format_error(error: BaseException) -> str:
     """Formats an error as one line. Keeping the exception itself would keep the failed code in memory."""
     if isinstance(error, BrokenRule):
         return str(error)
+    clear_aliased_names(error)
     return "".join(traceback.format_exception_only(error)).strip()
 
 
 def format_traceback(error: BaseException) -> str:
+    clear_aliased_names(error)
     return "".join(traceback.format_exception(error))

@@ -288,3 +288,17 @@ def _read_source(name: str, path: Path | None, rules_directory: Path) -> Source 
     with suppress(OSError):
         return Source(name, path, path.read_bytes())
     return None
+
+
+def clear_aliased_names(error: BaseException) -> None:
+    """Removes the `name` of each missing module of a version from the error and its causes. The messages keep it.
+
+    To format such an error, Python 3.15 imports the module's package, which fails once the version is unloaded.
+    """
+    seen_ids = set()
+    cause: BaseException | None = error
+    while cause is not None and id(cause) not in seen_ids:
+        seen_ids.add(id(cause))
+        if isinstance(cause, ModuleNotFoundError) and (cause.name or "").startswith(ALIAS_PREFIX):
+            cause.name = None
+        cause = cause.__cause__ or cause.__context__

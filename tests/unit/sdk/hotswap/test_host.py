@@ -54,6 +54,7 @@ CHECKS = plugins.GOOD + "\ndef health_check(state):\n"
         ("VERSION = 'v2'", Reason.IMPORT, "rules v2 has no function tick"),
         ("async def tick(state): pass", Reason.IMPORT, "tick of rules .* is a coroutine"),
         (plugins.GOOD + "migrate = 3", Reason.IMPORT, "has no function migrate"),
+        (MIGRATES + "    import rules.inner", Reason.MIGRATION, "is not a package"),
         (MIGRATES + "    raise KeyError(version)", Reason.MIGRATION, "KeyError: 'v1'"),
         (MIGRATES + "    state['turn'] = 99", Reason.MIGRATION, "migrate returned nothing"),
         (MIGRATES + "    return [state]", Reason.MIGRATION, r"Unsavable: .*Expected `object`, got `array`"),
