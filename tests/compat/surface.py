@@ -6,6 +6,7 @@ from __future__ import annotations
 import inspect
 import re
 from collections.abc import Iterator
+from enum import EnumType
 from importlib import import_module
 from typing import Any, Final
 
@@ -46,6 +47,8 @@ def sdk() -> dict[str, list[str] | None]:
 
 
 def arguments(value: Any) -> list[str]:
+    if isinstance(value, EnumType):  # From Python 3.12 on, `signature` abbreviates these to `*values`.
+        value = EnumType.__call__
     try:
         return list(inspect.signature(value).parameters)
     except (TypeError, ValueError):

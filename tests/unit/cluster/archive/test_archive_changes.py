@@ -409,6 +409,7 @@ async def test_author_streaks_are_counted_without_reading_their_runs(tmp_path, m
         read.clear()
         await play.check_authors("room", 0, 600)
         assert 0 < len(read) < 50, "of 200 runs"
+    play.world.archivist.stop()
 
 
 async def test_leader_clock_far_ahead_expires_no_history(tmp_path):

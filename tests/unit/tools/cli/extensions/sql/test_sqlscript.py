@@ -6,6 +6,7 @@ import csv
 import io
 import sqlite3
 from collections.abc import Callable
+from contextlib import closing
 from pathlib import Path
 
 import apsw
@@ -146,7 +147,7 @@ def test_dump_recreates_the_same_database(db: apsw.Connection, run: Run) -> None
         delete from a where id = 6; analyze;
     """)
     script = "".join(dump(db))
-    with sqlite3.connect(":memory:") as other:
+    with closing(sqlite3.connect(":memory:")) as other:
         other.text_factory = bytes
         other.executescript(script)
         for query in (
