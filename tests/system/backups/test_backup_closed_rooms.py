@@ -94,7 +94,6 @@ class Room:
         return sorted(self.contents)[-1 if closed_hours >= keep_hours else -2 :]
 
 
-@pytest.mark.promise(of="backups")
 @pytest.mark.parametrize(
     ("is_packed", "keep_hours", "purge_hours"),
     [
@@ -158,7 +157,6 @@ def test_cost_of_a_run_does_not_grow_with_the_closed_rooms(game, options, monkey
     assert costs[-1] == costs[-5]
 
 
-@pytest.mark.promise(of="backups")
 @packed_or_not
 @pytest.mark.parametrize("is_closed_again", [False, True])
 def test_purge_counts_from_the_last_deletion_of_a_restored_room(game, is_closed_again):
@@ -181,7 +179,6 @@ def test_purge_counts_from_the_last_deletion_of_a_restored_room(game, is_closed_
     )
 
 
-@pytest.mark.promise(of="backups")
 @packed_or_not
 def test_run_of_another_schedule_keeps_its_rooms_and_keys(game):
     for turn in range(4):

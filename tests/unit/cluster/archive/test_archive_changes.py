@@ -34,8 +34,6 @@ from tests.tiers import slow_after
 from tests.unit.cluster.archive.archiving import HOUR_MS, World
 from tests.unit.node.undo.trails import followed
 
-pytestmark = pytest.mark.promise(of="history")
-
 AUTHORS = [Author("ann", "game/1", "::1"), Author("ann", "shop/2", "::1"), Author(None, "cleanup", "::2")]
 SMALL = 4096
 

@@ -98,7 +98,6 @@ def test_overlapping_periods_are_merged():
     assert [(period.since_ms / MINUTE_MS, period.until_ms / MINUTE_MS) for period in periods] == [(90, 170), (171, 211)]
 
 
-@pytest.mark.promise(of="history")
 async def test_changes_around_a_deploy_are_thinned_only_when_they_expire(service_of):
     service = service_of()
     before_ms = await service.play(20)

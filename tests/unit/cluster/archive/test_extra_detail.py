@@ -35,7 +35,6 @@ async def rewrite_room(members, saves):
     await members.wait(60)
 
 
-@pytest.mark.promise(of="history")
 @pytest.mark.parametrize("days", [7, 2, 40])
 async def test_every_change_is_retained_for_the_configured_period(cluster_of, days):
     members = cluster_of(ROOMS | WORLD, count=1, changes_ms=days * DAY_MS)

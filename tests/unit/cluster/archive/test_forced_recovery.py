@@ -40,7 +40,6 @@ async def recover_while_clients_save(world, size, later_writes, recoveries=1):
     await world.go_on(60)
 
 
-@pytest.mark.promise(of="history")
 @pytest.mark.parametrize("size", [300, 20_000, 600_000])
 @pytest.mark.parametrize(("later_writes", "recoveries"), [(0, 1), (2, 1), (2, 2)])
 async def test_every_moment_before_a_recovery_is_exact(world, size, later_writes, recoveries):
@@ -58,7 +57,6 @@ async def test_changes_that_cannot_be_rebuilt_are_refused_instead_of_replaced_by
     assert is_readable == [False, False, False, True, True]
 
 
-@pytest.mark.promise(of="history")
 @pytest.mark.parametrize("recoveries", [1, 2])
 @pytest.mark.parametrize("afterwards", ["idle", "saved", "saved during a gap", "recovered again"])
 async def test_member_that_joins_after_a_recovery_reads_every_earlier_moment(cluster_of, recoveries, afterwards):

@@ -21,7 +21,6 @@ def overwrite_world(members, size):
     members.change(Tx("world", [(0, members.rng.randbytes(8) * (size // 8))]))
 
 
-@pytest.mark.promise(of="history")
 @pytest.mark.parametrize("activity", slow_except(["idle", "restarted"], ["idle", "restarted", "busy"]))
 @pytest.mark.parametrize("size", slow_except([1_100_000], SIZES))
 async def test_state_before_the_last_change_is_readable_whenever_small_rooms_are(

@@ -18,7 +18,6 @@ from tests.unit.cluster.archive.members import (
 )
 
 
-@pytest.mark.promise(of="history")
 @pytest.mark.parametrize("seed", slow_after(2, range(8)))
 async def test_every_state_up_to_256_kib_is_kept_however_much_is_written(cluster_of, monkeypatch, seed):
     monkeypatch.setattr(records, "COLLECTED_BYTES_MAX", 3 << 20)

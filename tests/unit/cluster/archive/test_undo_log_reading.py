@@ -36,7 +36,6 @@ def frame_locations(undo, start):
     return [(undo.locate(position)[0], position & OFFSET_MASK) for position, _ in undo.scan() if position >= start]
 
 
-@pytest.mark.promise(of="history")
 async def test_change_that_spans_two_segments_is_archived_after_a_crash(cluster_of):
     members = cluster_of(SIZES, count=1)
     (member,) = members.all
@@ -49,7 +48,6 @@ async def test_change_that_spans_two_segments_is_archived_after_a_crash(cluster_
     await assert_has_everything(members, member)
 
 
-@pytest.mark.promise(of="history")
 @pytest.mark.parametrize("restarts", [False, True])
 @pytest.mark.parametrize("frame_number", range(5))
 async def test_corrupt_frame_becomes_a_gap_that_another_member_fills(cluster_of, frame_number, restarts):
