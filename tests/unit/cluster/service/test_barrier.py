@@ -8,7 +8,14 @@ import pytest
 
 from lastgood_server.cluster.service.pace import TICK_S
 from lastgood_server.cluster.service.reading.barrier import DISK_FULL_WAIT_S, INSTALL_POLL_S, behind_barrier
-from tests.unit.cluster.service.read_index import WAIT_S, Replica, barrier_over
+from tests.unit.cluster.service.read_index import (
+    WAIT_S,
+    Replica,
+    asked,
+    barrier_over,
+    barrier_with_stopped_clock,
+    start_read,
+)
 
 pytestmark = pytest.mark.promise(of="durability")
 
@@ -20,12 +27,6 @@ def reading(replica, request_timeout_ms=60_000):
         "linearizable", lambda: answered.set_result("read"), answered.set_result
     )
     return answered
-
-
-async def asked(replica):
-    while not replica.rounds:
-        await asyncio.sleep(0)
-    return replica.rounds[0]
 
 
 async def test_waiting_read_is_refused_when_a_snapshot_transfer_starts():
@@ -91,19 +92,6 @@ async def test_completed_round_leaves_no_reference_cycle():
     await asked(replica)
     replica.rounds.pop()(7)
     assert left() is None
-
-
-def start_read(barrier, consistency="linearizable"):
-    """Returns a list that receives "read" when the read runs, or the error code if it is refused."""
-    results = []
-    barrier.run(consistency, lambda: results.append("read"), lambda refusal: results.append(refusal.body["code"]))
-    return results
-
-
-def barrier_with_stopped_clock():
-    replica = Replica()
-    replica.now = lambda: 100.0
-    return barrier_over(replica, 60_000), replica
 
 
 @pytest.mark.parametrize(("index", "expected"), [(7, "read"), (None, "no_leader")])

@@ -22,9 +22,8 @@ from lastgood_server.node.log.results import NoResult, Refusal, TxDone
 from lastgood_server.wal.checks import FailStop, InvariantViolation
 from tests.logged_defects import DEFECT_EVENTS
 from tests.unit.cluster.service.parts import built
-from tests.unit.cluster.service.read_index import WAIT_S
-from tests.unit.cluster.service.test_barrier import asked, barrier_with_stopped_clock, start_read
-from tests.unit.cluster.service.test_pipeline import make
+from tests.unit.cluster.service.pipelines import make
+from tests.unit.cluster.service.read_index import WAIT_S, asked, barrier_with_stopped_clock, start_read
 
 
 def fail(*_arguments):

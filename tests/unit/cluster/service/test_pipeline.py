@@ -3,18 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 from types import SimpleNamespace as Namespace
 from typing import Any
 
 import pytest
 
 from lastgood_server.cluster.consensus.seams import EntryCommitted, NotLeader, NotSubmitted, Unknown
-from lastgood_server.cluster.service.writing.batcher import Batcher, BatchLimits, EntryTimestamper
 from lastgood_server.cluster.service.writing.deferral import BYTES_MAX, Deferral
 from lastgood_server.cluster.service.writing.gate import NewLeaderGate
 from lastgood_server.cluster.service.writing.pauses import PAUSED_SPACES_MAX, WAITING_BYTES_MAX, Pauses
-from lastgood_server.cluster.service.writing.pipeline import WritePipeline
 from lastgood_server.node.log.commands import (
     CreateSpaceOp,
     DeleteSpaceOp,
@@ -29,56 +26,7 @@ from lastgood_server.node.log.commands import (
 )
 from lastgood_server.node.log.levels import LEVEL
 from lastgood_server.node.log.results import NoResult, Refusal, Replayed, TxDone
-
-
-class Scripted:
-    """Consensus that keeps what was proposed until the test ends it."""
-
-    def __init__(self) -> None:
-        self.proposed: list[tuple[bytes, Callable[[Any], None]]] = []
-
-    def propose(self, command: bytes, done: Callable[[Any], None]) -> None:
-        self.proposed.append((command, done))
-
-
-class Room:
-    full = False
-    quorum_lacks_disk_space = False
-    cannot_commit = False
-
-    def refusal(self, raw: bytes) -> Refusal:
-        return Refusal("storage_full", "no room")
-
-    def can_accept(self, raw: bytes) -> bool:
-        return not self.full
-
-
-class Ticks:
-    """`call_soon` whose next tick the test runs."""
-
-    def __init__(self) -> None:
-        self.due: list[Callable[[], None]] = []
-
-    def run(self) -> None:
-        due, self.due = self.due, []
-        for call in due:
-            call()
-
-
-def make(
-    in_flight: int = 1, after_replies: Callable[[], None] = lambda: None
-) -> tuple[WritePipeline, Scripted, Room, Ticks]:
-    consensus, room, ticks = Scripted(), Room(), Ticks()
-    pipeline = WritePipeline(
-        batcher=Batcher(BatchLimits(1 << 20, 100, 1 << 20, 3, in_flight)),
-        stamper=EntryTimestamper(lambda: 7.0),
-        proposer=consensus,
-        disks=room,
-        wall_ms=lambda: 42,
-        call_soon=lambda call: ticks.due.append(call),
-        after_replies=after_replies,
-    )
-    return pipeline, consensus, room, ticks
+from tests.unit.cluster.service.pipelines import make
 
 
 def test_the_gate_checks_the_leadership_once_in_each_tick() -> None:
