@@ -112,7 +112,11 @@ class Installer:
         command += ["--disable-pip-version-check", "--no-input", "--progress-bar", "off"]
         if self._is_pinned:
             command += ["-c", str(ROOT / "constraints.txt")]
-        # pip treats an index that fails like one that lacks the package. Only its log distinguishes the two.
+        outcome = run_with_progress(command, "looking for packages", self.started_at)
+        if not outcome.is_unavailable:
+            return outcome
+        # pip treats an index that fails like one that lacks the package. Only its log distinguishes the two, but
+        # writing that is too slow for the first attempt.
         with tempfile.NamedTemporaryFile() as log_file:
             outcome = run_with_progress([*command, "--log", log_file.name], "looking for packages", self.started_at)
             failure = INDEX_FAILURE.search(Path(log_file.name).read_text(errors="replace"))
