@@ -142,6 +142,7 @@ def source(name: str, folder: Path, release: str | None = None) -> Path:
 def test_django_suite_has_only_expected_failures(
     running: LocalCluster, tmp_path: Path, release: str | None, parts: tuple[str, ...], least: int
 ) -> None:
+    pytest.importorskip("django")
     tests = source("Django", tmp_path, release) / "tests"
     (tests / "space.py").write_text(SETTINGS.format(host=",".join(running.endpoints)))
     paths = f"{tests}{os.pathsep}{tests.parent}"
@@ -174,6 +175,7 @@ def on_spaces(folder: Path, running: LocalCluster, *, beside: str = "") -> str:
 
 
 def test_alembic_suite_has_only_expected_failures(running: LocalCluster, tmp_path: Path) -> None:
+    pytest.importorskip("alembic")
     found = on_spaces(source("alembic", tmp_path), running)
     assert int(re.findall(r"(\d+) passed", found)[0]) > 1900, found
     assert unexplained(found, r"^(?:FAILED|ERROR) (\S+)", ALEMBIC) == []

@@ -117,6 +117,8 @@ def as_said(source: str, shown: str) -> bool:
 async def run_python(
     page: Path, lastgood_cluster: TestCluster, lastgood_space: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    if any("import django" in block for block in blocks(page, "python")):
+        pytest.importorskip("django")
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.setenv("DJANGO_ALLOW_ASYNC_UNSAFE", "1")  # blocks run on a loop, for those that await
