@@ -103,9 +103,11 @@ def explain_removal(space: SpaceState, ref: str, taken_ms: int = 0) -> str | Non
         return f"{subject} was deleted at {timestamp}"
     if removal.cause == "ttl":
         return f"{subject} expired at {timestamp}, when its TTL ended"
-    is_cluster_limit = removal.cause == CLUSTER_LIMIT
-    explanation = CLUSTER_LIMIT_EXPLANATION if is_cluster_limit else explain_eviction(space, removal.cause)
-    return f"{subject} was displaced by newer ones at {timestamp}; {explanation}"
+    return f"{subject} was displaced by newer ones at {timestamp}; {_explain_limit(space, removal.cause)}"
+
+
+def _explain_limit(space: SpaceState, cause: str) -> str:
+    return CLUSTER_LIMIT_EXPLANATION if cause == CLUSTER_LIMIT else explain_eviction(space, cause)
 
 
 def _format_time(wall_ms: int) -> str:
@@ -137,6 +139,16 @@ def with_eviction_notice(result: ResultT, evictions: list[EvictedSnapshot]) -> R
         listing += f" and {unlisted_count} more"
     _, explanation = evictions[0]
     return msgspec.structs.replace(result, notice=f"removed: snapshot {listing}; {explanation}")
+
+
+def displacement_notice(space: SpaceState, at_ms: int) -> str | msgspec.UnsetType:
+    """Reports the snapshot that a bulk snapshot at that wall time has evicted from one of its spaces, if any."""
+    for removal in (Removal(*stored) for stored in reversed(space.removed_labels)):
+        if removal.at_ms == at_ms and removal.cause in ("labelled", "ring", CLUSTER_LIMIT):
+            label = f" (@{removal.label})" if removal.label else ""
+            subject = f"snapshot {removal.snapshot}{label} of {space.name!r}"
+            return f"removed: {subject}, and likewise in other spaces; {_explain_limit(space, removal.cause)}"
+    return msgspec.UNSET
 
 
 def find_update_snapshot(registry: Registry, space: SpaceState, update: str) -> SnapshotState | Refusal:

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 from pathlib import Path
 
 import pytest
 
 import lastgood
+from lastgood_server.chaos.aging import create_idle_rooms
 from tests.system.contract_client import Client
 from tests.system.users import User
 
@@ -27,6 +29,18 @@ def test_imports_do_not_evict_labelled_snapshots(user: User, room: str, tmp_path
     user.run("rollback", space, last["snapshot"])
     user.run("rollback", space, "@good")
     assert user.run("read", space) == "good state"
+
+
+def test_snapshot_of_very_many_spaces_names_the_label_that_it_displaces(user: User, contract_cluster) -> None:
+    async def label_rooms() -> list[lastgood.Cut]:
+        async with lastgood.connect(contract_cluster.endpoints, timeout_s=120) as store:
+            await create_idle_rooms(store, "many-")
+            return [await store.snapshot_many(prefix="many-", label=f"hour-{hour}") for hour in range(65)]
+
+    cuts = asyncio.run(label_rooms())
+    assert [bool(cut.notice) for cut in cuts] == [False] * 64 + [True]
+    assert "(@hour-0)" in cuts[-1].notice and "--pin" in cuts[-1].notice
+    assert "(@hour-1)" in user.invoke("snapshot", "create", "--prefix", "many-", "--label", "next").stderr
 
 
 def test_evicted_label_is_reported_in_responses_errors_and_events(user: User, api: Client, room: str) -> None:
