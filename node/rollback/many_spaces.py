@@ -40,6 +40,7 @@ from lastgood_server.node.log.levels import (
     OWNER_INHERITANCE,
     SELECTIVE_ROLLBACK,
     SNAPSHOT_ORIGINS,
+    UNDOABLE_DELETIONS,
 )
 from lastgood_server.node.log.results import (
     NAME_HASH_LIMIT,
@@ -60,7 +61,13 @@ from lastgood_server.node.snapshots.retention import expire_snapshot, trim_rings
 from lastgood_server.node.snapshots.take import ROLLBACK_PREPARATION_MS_MAX, snapshot_older_state
 from lastgood_server.node.state.registry import PREPARED_ROLLBACK_TTL, Registry
 from lastgood_server.node.state.space import MOMENT, SpaceState
-from lastgood_server.node.tables.bulk import BulkEnd, BulkOperation, BulkSnapshot, BulkUndoSnapshot
+from lastgood_server.node.tables.bulk import (
+    BulkDeletingUndoSnapshot,
+    BulkEnd,
+    BulkOperation,
+    BulkSnapshot,
+    BulkUndoSnapshot,
+)
 from lastgood_server.node.undo.window import DiscardingUndoBook
 from lastgood_server.node.writes.catalogue import Catalogue, check_reason, update_in_progress_refusal
 from lastgood_server.node.writes.keys import KeyChanges
@@ -252,7 +259,7 @@ class BulkRollbacks:
             combined_snapshot = yield from self._combine_snapshots(request.prefix, plan.per_space_snapshots)
             targets = [combined_snapshot]
         label = undo_label(self.catalogue, request.ident)
-        self._take_undo_snapshots(plan, targets, request.prefix, label)
+        yield from self._take_undo_snapshots(plan, targets, request.prefix, label)
         deleted_names = [registry.by_uid[uid].name for uid in plan.created_uids[:REPORTED_NAMES_MAX]]
         yield from self._delete_and_restore(plan)
 
@@ -270,7 +277,7 @@ class BulkRollbacks:
 
     def _take_undo_snapshots(
         self, plan: BulkRollbackPlan, targets: list[BulkSnapshot], prefix: str | None, label: str
-    ) -> None:
+    ) -> Iterator[None]:
         """Takes the bulk snapshots with which the rollback can be undone, one for each target."""
         registry = self.registry
         # A `BulkUndoSnapshot` also lists the affected spaces, so that the undo leaves all others unchanged.
@@ -280,8 +287,15 @@ class BulkRollbacks:
             changed_uids = {*plan.reverted_uids, *plan.created_uids}
             if not plan.bulk_snapshots:
                 changed_uids.difference_update(plan.restored_uids)
+            make_snapshot = BulkUndoSnapshot
+            if plan.created_uids and registry.level >= UNDOABLE_DELETIONS:
+                deleted_names = []
+                for uid in sorted(plan.created_uids):
+                    deleted_names.append((uid, registry.spaces.name_of(uid)))
+                    yield None
+                make_snapshot = partial(BulkDeletingUndoSnapshot, deleted_names=tuple(deleted_names))
             make_snapshot = partial(
-                BulkUndoSnapshot, changed=tuple(sorted(changed_uids)), restored_uids=tuple(plan.restored_uids)
+                make_snapshot, changed=tuple(sorted(changed_uids)), restored_uids=tuple(plan.restored_uids)
             )
         for target in targets:
             if (scope := self._scope_fields(target, prefix)) is not None:

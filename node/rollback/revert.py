@@ -21,6 +21,7 @@ from msgspec.structs import asdict, replace
 from lastgood_server.node.log.commands import Replacement, Tx, writes_of
 from lastgood_server.node.log.levels import (
     CACHE_INDEPENDENT_APPLY,
+    LASTING_COUNTERS,
     PREPARED_ROLLBACKS,
     ROLLBACK_HISTORY,
     UNDONE_CHANGE_COUNTS,
@@ -284,6 +285,8 @@ class Reverter:
         space.size = restored_state.size
         space.pages = restored_state.pages
         space.set_context(restored_state.context)
+        if entry.level >= LASTING_COUNTERS and not space.last_snapshot:
+            space.last_snapshot = previous.snapshot.id  # keeps the counters active, although there is no baseline
         space.lvc = from_lvc + 1
         space.last_change_stamp = entry.stamp
         space.epoch = epoch or space.epoch + 1

@@ -69,6 +69,12 @@ async def fill(endpoints: list[str]) -> dict[str, Any]:
         await deleted.save({"still": "there"})
         await deleted.delete()
 
+        # A rollback whose undo names the space that it deleted.
+        await store.put("match-1", {"score": 1})
+        await store.snapshot_many(prefix="match-", label="kickoff")
+        await store.put("match-2", {"score": 2})
+        await store.rollback(prefix="match-", to="@kickoff")
+
         # A release that has ended well, and can be taken back with its spaces.
         table = await store.space("table-1", create=True)
         await table.save({"bet": 5})

@@ -41,6 +41,16 @@ def with_caveats(result: SpacesRolledBack) -> SpacesRolledBack:
             verb = "may have overwritten" if result.at_most else "overwrote"
         names = _list_names([*result.overwritten], has_more=sum(result.overwritten.values()) < result.writes)
         warnings.append(f"This undo {verb} later changes in {names}.")
+    if result.deletion_risk:
+        warnings.append(
+            f"Newer spaces may be deleted permanently, because {result.deletion_risk}. A rollback with --keep-new "
+            "(`keep_new`) leaves them in place."
+        )
+    if result.lost:
+        warnings.append(
+            f"The undo cannot restore {_count(len(result.lost), 'space')}, which the cluster has removed permanently: "
+            f"{_list_names(result.lost)}."
+        )
     if result.unexamined:
         warnings.append(
             f"The search did not examine {_count(result.unexamined, 'version')} after the period. A value may have "

@@ -28,9 +28,19 @@ def sum_results(results: Sequence[SpacesRolledBack]) -> SpacesRolledBack:
         return [value for result in results if (value := getattr(result, field)) is not UNSET]
 
     totals: dict[str, Any] = {}
-    for field in ("changed", "writes", "made", "restored", "earlier", "seen", "incomplete", "unexamined"):
+    for field in (
+        "changed",
+        "writes",
+        "made",
+        "restored",
+        "earlier",
+        "seen",
+        "incomplete",
+        "unexamined",
+        "deleted_bytes",
+    ):
         totals[field] = sum(values(field)) if values(field) else UNSET
-    for field in ("deleted", "spaces", "without", "writers", "one_sided", "approximate"):
+    for field in ("deleted", "spaces", "without", "writers", "one_sided", "approximate", "lost"):
         totals[field] = list(chain(*values(field))) if values(field) else UNSET
     for field in ("at_most", "only", "one_sided_complete", "authors_complete"):
         totals[field] = next(iter(values(field)), UNSET)
@@ -58,6 +68,7 @@ def sum_results(results: Sequence[SpacesRolledBack]) -> SpacesRolledBack:
     for field in ("since", "until"):
         totals[field] = next(filter(None, values(field)), None)
     totals["notice"] = _combined_notice(values("notice")) or UNSET
+    totals["deletion_risk"] = max(values("deletion_risk"))
     totals["paused_ms"] = max(values("paused_ms"), default=UNSET)
     return with_caveats(replace(results[0], **totals))
 

@@ -80,7 +80,7 @@ class TwinSpace:
         if size is not None:
             self.state.set_size(size, self.lvc)
         self.state.transactions += 1
-        reason = self.rule(policy) if self.state.baseline else None
+        reason = self.rule(policy) if self.snapshot_seq else None  # the first snapshot activates the counters
         if reason:
             self.snapshot("hybrid", reason, policy)
         self.remember()
@@ -139,6 +139,7 @@ class TwinSpace:
         self.lvc += 1
         self.epoch += 1
         self.state = deepcopy(target)
+        self.state.last_snapshot = target.last_snapshot or self.snapshot_seq
         differing = {
             page
             for page in left.versions.keys() | target.versions.keys()

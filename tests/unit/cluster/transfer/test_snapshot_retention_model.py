@@ -13,9 +13,10 @@ import pytest
 from msgspec.structs import replace
 
 from lastgood_server.node.log import commands as ops
-from lastgood_server.node.log.levels import SNAPSHOT_ORIGINS, THIS_BUILD
+from lastgood_server.node.log.levels import LASTING_COUNTERS, SNAPSHOT_ORIGINS, THIS_BUILD
 from lastgood_server.node.log.results import SnapshotInfo, SnapshotsDone
 from lastgood_server.node.rollback.catch_up import resolved
+from lastgood_server.node.snapshots.take import snapshot_due_reason
 from lastgood_server.node.tables import bulk
 from tests.compat.random_log import NAMES, RandomLog
 from tests.compat.replay import Replay
@@ -46,6 +47,7 @@ class SeenSpace(NamedTuple):
     policy: object
     counters: tuple
     snapshots: dict[int, SeenSnapshot]
+    has_active_counters: bool
 
 
 def content_of(heap, leaves, size):
@@ -77,6 +79,7 @@ class Observer(Replay):
                 self.check_numbers(uid, space)
                 if uid in before:
                     self.check_removals(operation, before[uid], space)
+                    self.check_counters(operation, before[uid], space)
             if isinstance(operation, ops.TakeSnapshotsOp) and isinstance(outcome, SnapshotsDone):
                 self.check_new_snapshots(operation)
                 is_undisturbed = registry.now_ms == now_ms_before and lasting_before <= self.lasting_bulk_snapshots()
@@ -101,13 +104,22 @@ class Observer(Replay):
             pass
         content = content_of(view.heap, view.table.leaves, view.size)
         counters = (*view.context(), view.snapshot_lvc)
-        return SeenSpace(view.name, view.gone is not None, content, view.policy, counters, snapshots)
+        view.transactions = view.policy.lvc_delta  # makes a snapshot due in this copy, if its counters are active
+        is_active = snapshot_due_reason(view, self.machine.registry.limits) is not None
+        return SeenSpace(view.name, view.gone is not None, content, view.policy, counters, snapshots, is_active)
 
     def check_numbers(self, uid, space):
         """A number always denotes the same snapshot. Only the target of a rollback is filled in after it was taken."""
         for snapshot_id, (info, content, _) in space.snapshots.items():
             identity = (info.index, info.reason, info.label, None if info.reason == "moment" else content)
             assert self.identities.setdefault((uid, snapshot_id), identity) == identity, (space.name, snapshot_id)
+
+    def check_counters(self, operation, before, after):
+        """Once active, the counters stay so. Only a space that is created anew starts without them."""
+        may_be_new = before.is_deleted or isinstance(operation, ops.CreateSpaceOp)
+        if self.machine.registry.level >= LASTING_COUNTERS and before.has_active_counters and not may_be_new:
+            is_policy_change = before.policy.baseline != after.policy.baseline
+            assert after.has_active_counters or is_policy_change, f"entry {self.index}, {operation}"
 
     def check_new_snapshots(self, operation):
         for space in self.spaces.values():

@@ -40,6 +40,7 @@ from lastgood_server.node.log.commands import (
     ReplacePartsOp,
     RestoreSpaceOp,
     RollbackOp,
+    RollbackSpacesOp,
     SessionRequestId,
     StagePart,
     TakeSnapshotsOp,
@@ -53,6 +54,7 @@ from lastgood_server.node.log.levels import (
     ROLLBACK_HISTORY,
     SNAPSHOT_ORIGINS,
     SPARSE_UNDO_BLOBS,
+    UNDOABLE_DELETIONS,
     Build,
 )
 from lastgood_server.node.log.limits import POSITION_BITS, StateLimits
@@ -185,6 +187,15 @@ def test_retention_rows_match_golden_file(tmp_path, monkeypatch):
         node.apply(TakeSnapshotsOp(prefix="", label=label), now_ms=1_004)
     node.checkpoint()
     assert_golden(GOLDEN.parent / "checkpoint-retention.txt", listing(node, (SPACE, "mark")), level=SNAPSHOT_ORIGINS)
+
+
+def test_undo_snapshot_with_deleted_names_matches_golden_file(tmp_path):
+    node = DurableNode(str(tmp_path / "n"), [], level=1)
+    node.apply(RaiseLevel(Build(UNDOABLE_DELETIONS, "0.10.0")), now_ms=1_000)
+    node.apply(CreateSpaceOp("old"), TakeSnapshotsOp(prefix="", label="good"), CreateSpaceOp("new"), now_ms=1_001)
+    node.apply(RollbackSpacesOp("@good", ""), now_ms=1_002)
+    node.checkpoint()
+    assert_golden(GOLDEN.parent / "checkpoint-deleting-undo.txt", listing(node, ("mark",)), level=UNDOABLE_DELETIONS)
 
 
 def test_blob_row_with_holes_matches_golden_file(tmp_path):

@@ -12,7 +12,7 @@ from lastgood_server.node.log.commands import (
     Tick,
     Tx,
 )
-from lastgood_server.node.log.levels import LEVEL, SNAPSHOT_THINNING, STABLE_BULK_LABELS
+from lastgood_server.node.log.levels import LASTING_COUNTERS, LEVEL, SNAPSHOT_THINNING, STABLE_BULK_LABELS
 from lastgood_server.node.log.limits import RING_MAX, StateLimits
 from lastgood_server.node.snapshots.policy import decide_snapshot, lately_max, make_policy
 from tests.unit.node.rig import Rig
@@ -186,3 +186,23 @@ def test_full_baselines_follow_the_dirty_ratio_and_leave_small_changes_increment
     rig.apply(ops.Tx("a", [(100 * 4096, b"y")]))
     taken = [(info.kind, info.reason) for info in reversed(rig.machine.snapshots("a", limit=10))]
     assert taken == [("full", "dirty_ratio"), ("incremental", "requested"), ("full", "dirty_ratio")]
+
+
+@pytest.mark.parametrize("level", [LASTING_COUNTERS - 1, LASTING_COUNTERS])
+@pytest.mark.parametrize(
+    "operation",
+    [ops.AdoptOp("a", "source", "1"), ops.RecallOp("a", "source", "1", lvc=1), ops.RollbackOp("a", to_lvc=1)],
+    ids=["import", "rollback into the archive", "rollback to before the first snapshot"],
+)
+def test_counters_stay_active_after_the_baseline_is_lost(operation, level):
+    rig = Rig(level=level)
+    for name in ("a", "source"):
+        rig.apply(ops.CreateSpaceOp(name, policy={"lvc_delta": 20, "ring": 99}))
+        rig.apply(*[ops.Tx(name, [(0, memoryview(b"old"))])] * 2, ops.TakeSnapshotsOp([name]))
+    rig.one(operation)
+    next_snapshot = rig.machine.snapshot_reader.next_snapshot(rig.machine.space("a"))
+    for _ in range(100):
+        rig.apply(ops.Tx("a", [(0, memoryview(b"new"))]))
+    kinds = [info.kind for info in reversed(rig.machine.snapshots("a")) if info.reason == "lvc_delta"]
+    assert kinds == (["full", "hybrid", "hybrid", "hybrid", "hybrid"] if level >= LASTING_COUNTERS else [])
+    assert next_snapshot.lvc_delta.applies == (level >= LASTING_COUNTERS)

@@ -1,0 +1,118 @@
+"""The undo of a rollback restores the spaces that the rollback deleted, or the results say that it cannot."""
+
+from __future__ import annotations
+
+import pytest
+
+from lastgood.rollbacks.totals import sum_results
+from lastgood_server.node.log import commands as ops
+from lastgood_server.node.log.levels import UNDOABLE_DELETIONS
+from lastgood_server.node.state import registry
+from lastgood_server.node.tables import bulk
+from tests.unit.cluster.service.rollback.leader import PAGE, Leader
+
+MATCHES = [f"match-{number}" for number in range(1, 6)]
+
+
+@pytest.fixture
+async def leader(tmp_path, monkeypatch, request):
+    """Has five matches that are newer than `@good`, and retains three pages of deleted spaces."""
+    monkeypatch.setattr(registry, "DELETED_BYTES_MAX", 3 * PAGE)
+    leader = Leader(tmp_path, level=getattr(request, "param", UNDOABLE_DELETIONS))
+    create(leader, "match-0")
+    leader.one(ops.TakeSnapshotsOp(prefix="match-", label="good"))
+    for name in MATCHES:
+        create(leader, name)
+    yield leader
+    leader.close()
+
+
+def create(leader, name, pages=1):
+    leader.now_ms += 1
+    leader.one(ops.CreatingTx(name, [(0, memoryview(name.encode().ljust(pages * PAGE, b".")))]))
+
+
+def deleted_names(leader):
+    return sorted(name for _, _, name in leader.registry.deleted_spaces)
+
+
+async def test_undo_restores_spaces_beyond_the_size_limit_even_after_other_deletions_and_a_restart(leader):
+    create(leader, "match-large", pages=4)
+    before = leader.spaces("match-")
+    preview = await leader.ask(prefix="match-", to="@good", dry_run=True)
+    result = await leader.ask(prefix="match-", to="@good")
+    for report in (preview, result):
+        assert (report.made, report.deleted_bytes, report.deletion_risk, report.warnings) == (6, 9 * PAGE, "", [])
+
+    leader.node.checkpoint()
+    leader.restart()
+    for number in range(5):
+        create(leader, f"other-{number}")
+        leader.one(ops.DeleteSpaceOp(f"other-{number}"))
+    assert deleted_names(leader) == [*MATCHES, "match-large", "other-2", "other-3", "other-4"]
+
+    undo = await leader.ask(prefix=None, to=result.undo)
+    assert (undo.restored, undo.lost) == (6, [])
+    assert leader.spaces("match-") == before
+    assert leader.registry.rollback_deletions == {}
+
+
+async def test_spaces_count_toward_the_limit_again_once_the_undo_is_pruned(leader, monkeypatch):
+    monkeypatch.setattr(bulk, "OPERATIONS_MAX", 2)
+    for _ in range(5):
+        await leader.ask(prefix="match-", to="@good")
+        leader.one(ops.TakeSnapshotsOp(prefix="match-", label="good"))
+    create(leader, "other")
+    leader.one(ops.DeleteSpaceOp("other"))
+    assert deleted_names(leader) == ["match-4", "match-5", "other"]
+
+
+async def test_spaces_are_removed_after_a_week(leader):
+    await leader.ask(prefix="match-", to="@good")
+    leader.now_ms += registry.DELETED_RETENTION_MS
+    leader.one(ops.Tick())
+    assert deleted_names(leader) == []
+
+
+async def test_spaces_that_an_aborted_update_deletes_count_toward_the_limit(leader):
+    update = leader.one(ops.OpenUpdateOp("deploy", 60_000, prefix="match-"))
+    for number in range(5):
+        create(leader, f"match-new-{number}")
+    leader.one(ops.AbortUpdateOp(update.id))
+    assert len(deleted_names(leader)) == 3
+
+
+@pytest.mark.parametrize(
+    ("leader", "cause"),
+    [(UNDOABLE_DELETIONS - 1, "feature level"), (UNDOABLE_DELETIONS, "only 3 deleted"), (UNDOABLE_DELETIONS, "disk")],
+    indirect=["leader"],
+)
+async def test_dry_run_and_result_warn_if_spaces_would_be_lost(leader, cause):
+    leader.parts.disks.quorum_lacks_disk_space = cause == "disk"
+    if cause == "only 3 deleted":
+        leader.registry.deleted_spaces_max = 3
+    assert (await leader.ask(prefix="match-", to="@good", keep_new=True, dry_run=True)).warnings == []
+    for dry_run in (True, False):
+        report = await leader.ask(prefix="match-", to="@good", dry_run=dry_run)
+        (warning,) = report.warnings
+        assert cause in warning and "permanently" in warning and "--keep-new" in warning
+        assert sum_results([report, report]).warnings == [warning]
+
+
+async def test_undo_names_the_spaces_that_a_full_disk_has_purged(leader):
+    result = await leader.ask(prefix="match-", to="@good")
+    leader.one(ops.RestoreSpaceOp("match-1"))
+    leader.one(ops.PurgeOp())
+    assert (await leader.ask(prefix="match-2", to=result.undo, dry_run=True)).lost == ["match-2"]
+    for dry_run in (True, False):
+        undo = await leader.ask(prefix=None, to=result.undo, dry_run=dry_run)
+        assert undo.lost == MATCHES[1:]
+        assert any(", ".join(MATCHES[1:]) in warning for warning in undo.warnings)
+
+
+@pytest.mark.parametrize("leader", [UNDOABLE_DELETIONS - 1], indirect=True)
+async def test_undo_at_an_older_level_reports_the_uids_of_lost_spaces(leader):
+    uids = [leader.registry.spaces.uids[name] for name in MATCHES]
+    result = await leader.ask(prefix="match-", to="@good")
+    undo = await leader.ask(prefix=None, to=result.undo)
+    assert (undo.restored, undo.lost) == (3, [f"uid {uid}" for uid in uids[:2]])
