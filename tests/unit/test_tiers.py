@@ -208,6 +208,9 @@ def test_changed_selects_the_areas_of_committed_and_uncommitted_files(repository
     console = "tests/system/operations/test_console.py"
     assert repository(".ci/full --changed --list").stdout.split() == ["install", "pythons", console]
     assert repository(".ci/full --changed HEAD --list").stdout.split() == [console]
+    repository("touch cluster/config.py").check_returncode()
+    areas = repository(".ci/full --changed HEAD --list").stdout.split()
+    assert "tests/system/operations" in areas and console not in areas
     assert repository(".ci/full --changed no-such-branch --list").returncode == 2
 
 
