@@ -159,6 +159,7 @@ class KeysRolledBack(Struct, frozen=True):
     dry_run: True for a dry run: nothing has changed.
     changes: For a dry run, the keys that would change, up to 1,000 keys or 4 MiB.
     undo: Index to pass to undo this rollback. Absent if no key changed.
+    names: The first 1,000 keys that were changed, created or deleted. Absent in a dry run, and if they are unknown.
 
     >>> before = await store.kv.list("motd")
     >>> await store.kv.put("motd", b"oops")
@@ -173,6 +174,7 @@ class KeysRolledBack(Struct, frozen=True):
     dry_run: bool | UnsetType = UNSET
     changes: list[KeyBack] | UnsetType = UNSET
     undo: int | UnsetType = UNSET
+    names: list[str] | UnsetType = UNSET
 
 
 @operation("GET", "/v1/keys", Role.READ, Found, "too_large", "rate_limited", reach="named")

@@ -14,6 +14,7 @@ from lastgood_server.tools.cli.client import Client, Failure, client_options
 from lastgood_server.tools.cli.output import format_author, format_count, format_moment, shell_quote, size_text
 
 VALUE_CHARS_SHOWN: Final = 60
+KEYS_SHOWN_MAX: Final = 20
 cas_option: Final = click.option(
     "--cas", type=NON_NEGATIVE, default=None, help="Require this modify index; 0 means that the key must not exist."
 )
@@ -191,6 +192,10 @@ def rollback(
                 out.say(f"{format_count(response.keys, 'key')} rolled back to index {response.to_index}")
             else:
                 out.show(response, "index to_index keys")
+            if response.names:
+                names = response.names[:KEYS_SHOWN_MAX]
+                omitted = f" and {response.keys - len(names):,} more" if response.keys > len(names) else ""
+                out.remark(f"changed or deleted: {', '.join(names)}{omitted}")
             if response.undo:
                 quoted_prefix = shell_quote(prefix)
                 undo_option = f"--undo {response.undo}"
