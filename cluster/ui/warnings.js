@@ -14,7 +14,7 @@ const writerName = ({ client, address }) => `${client.replace(/^lastgood \((.*)\
 const authorBreakdown = (authors = []) => authors.some(({ program }) => program)
   && `: ${joinFirstFew(authors.map((author) => `${formatCount(author.count)} by ${author.program ?? "others"}`))}`;
 
-export const RepairHint = () => html`<li>To keep the good changes, use <code>lastgood repair</code> instead.</li>`;
+export const RepairHint = () => html`<li>If some of the changes were valid, <code>lastgood repair</code> is the better choice.</li>`;
 
 /** Says how many changes a selective rollback would overwrite. */
 export const SelectiveRollbackCosts = ({ writes, at_most: atMost, authors, only }) => writes > 0 && html`

@@ -11,6 +11,8 @@ from zlib import crc32
 
 SPACE_NAME: Final = re.compile(r"[A-Za-z0-9~][A-Za-z0-9._:~-]{0,127}\Z")
 SPACE_NAME_CHARS_MAX: Final = 128
+SHORTENED_KEPT_CHARS: Final = 94  # followed by the mark and 32 hex digits of a digest
+SHORTENED_MARK: Final = "~~"  # escaping never produces two tildes in a row
 _SIMPLE_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}\Z")
 LABEL_CHARS_MAX: Final = 128
 
@@ -50,6 +52,12 @@ def to_json_pointer(path: str) -> str:
     return path if path in ("", "/") or path.startswith("/") else f"/{path}"
 
 
+def pointer_to_star(pointer: str) -> str | None:
+    """Returns the part of a JSON pointer that ends with its first `*` segment, or None if it has no such segment."""
+    parent, star, _ = f"{pointer}/".partition("/*/")
+    return f"{parent}/*" if star else None
+
+
 def check_seconds(**arguments: float) -> None:
     """Raises TypeError, with the argument's name, for any value that is not a number, such as a string or timedelta."""
     for name, value in arguments.items():
@@ -83,8 +91,7 @@ def space_name(key: str | bytes) -> str:
     name = re.sub(rb"\A[._:-]|[^A-Za-z0-9._:-]", lambda match: b"~%02X" % ord(match[0]), key_bytes).decode()
     if len(name) <= SPACE_NAME_CHARS_MAX:
         return name
-    suffix = f"~~{sha256(key_bytes).hexdigest()[:32]}"  # escaping never produces two tildes in a row
-    return name[: SPACE_NAME_CHARS_MAX - len(suffix)] + suffix
+    return name[:SHORTENED_KEPT_CHARS] + SHORTENED_MARK + sha256(key_bytes).hexdigest()[:32]
 
 
 def space_key(name: str) -> str | None:

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 from typing import Final
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from lastgood.answers import SpacesRolledBack
+from lastgood.shortened_names import SHORTENED_NAMES_WARNING
 from lastgood.states.migration_count import ROLLBACK_WARNING
 
 LISTED_NAMES_MAX: Final = 20
+RELABELLED_NAMES_MAX: Final = 100
 REASON_OUTSIDE_PERIOD: Final = "did not go from good to bad within the period"
 
 
@@ -20,7 +23,7 @@ def preview_advice(count: int, *, at_most: bool = False, deleted_count: int = 0,
     if deleted_count:
         text += f" and delete {_count(deleted_count, 'newer space')}"
     if count and not is_undo:
-        return f"{text}. To keep the good changes, use `lastgood repair` instead."
+        return f"{text}. If some of the changes were valid, `lastgood repair` is the better choice."
     return f"{text}."
 
 
@@ -30,7 +33,9 @@ def with_caveats(result: SpacesRolledBack) -> SpacesRolledBack:
     is_undo = bool(result.overwritten) or (result.to or "").startswith("@before-rollback-")
     if result.dry_run and (result.changed or result.made or result.writes):
         advice = preview_advice(result.writes, at_most=bool(result.at_most), deleted_count=result.made, is_undo=is_undo)
-    warnings = []
+        if (result.by_others or result.after_period) and not is_undo:
+            advice = _unrelated_changes_advice(result)
+    warnings = _selection_warnings(result, is_undo=is_undo)
     _, migration_warning, details = (result.notice or "").partition(ROLLBACK_WARNING)
     if migration_warning:  # it also remains in `notice`, where older clients expect it
         warnings.append(migration_warning + details)
@@ -67,6 +72,46 @@ def with_caveats(result: SpacesRolledBack) -> SpacesRolledBack:
             "search may have missed the last good value."
         )
     return replace(result, advice=advice, warnings=warnings)
+
+
+def _unrelated_changes_advice(result: SpacesRolledBack) -> str:
+    """Leads with the discarded changes that the incident did not cause, because they are probably valid."""
+    amounts = []
+    if result.by_others:
+        amounts.append(f"{_count(result.by_others, 'change')} by other authors")
+    if result.after_period:
+        amounts.append(f"{_count(result.after_period, 'change')} made after the period")
+    total = f"{'at most ' if result.at_most else ''}{_count(result.writes, 'later change')}"
+    text = f"This rollback would discard {' and '.join(amounts)}, out of {total}."
+    has_unknown_authors = any(author.by is None and author.program is None for author in result.authors or ())
+    if result.at_most or (has_unknown_authors and result.by_others is not UNSET):
+        text += " Not all changes could be examined."
+    return f"{text} To keep the valid changes, use `lastgood repair` instead."
+
+
+def _selection_warnings(result: SpacesRolledBack, *, is_undo: bool) -> list[str]:
+    """Warns if the prefix or the label may select other spaces or states than the user meant."""
+    warnings = []
+    if result.also_selected:
+        warnings.append(
+            f"The prefix {result.prefix!r} is the name of a space, but also selects others, such as "
+            f"{result.also_selected}. To roll back only that space, select it by name."
+        )
+    if result.may_miss_shortened:
+        warnings.append(SHORTENED_NAMES_WARNING)
+    if result.prefixes and len(result.prefixes) > 1 and not is_undo:
+        chosen_prefix, *other_prefixes = map(repr, result.prefixes)
+        warnings.append(
+            f"Snapshots {result.to} were taken of several prefixes. Only the newest, {chosen_prefix}, is selected, "
+            f"and not {_list_names(other_prefixes)}. Specify a prefix to choose."
+        )
+    if result.relabelled:
+        warnings.append(
+            f"There are newer snapshots {result.to} of {_list_names(result.relabelled)}. They are not used, because "
+            "the label refers to the snapshot that was taken of all spaces together. To use the newest one of each "
+            "space, select the spaces by name (--names) and omit the prefix."
+        )
+    return warnings
 
 
 def _count(count: int, noun: str) -> str:

@@ -1,4 +1,4 @@
-"""Warns if `Store.rollback` has read the name of a space as a prefix of other names.
+"""Warns if a rollback has read the name of a space as a prefix of other names.
 
 Most methods of `Store` take a name first, so `store.rollback("room-1", …)` looks as if it selected one space. It cannot
 be refused, because released programs may rely on the prefix.
@@ -7,28 +7,45 @@ be refused, because released programs may rely on the prefix.
 from __future__ import annotations
 
 import logging
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
+
+from msgspec import UNSET, UnsetType
+from msgspec.structs import replace
 
 from lastgood.answers import SpacesRolledBack
 from lastgood.errors import LastgoodError
 from lastgood.protocols import RequestSender
 from lastgood.requests import ListSpaces
+from lastgood.rollbacks.caveats import with_caveats
 
 _log: Final = logging.getLogger("lastgood.rollback")
 
 
-async def warn_if_name_was_prefix(cluster: RequestSender, prefix: str, result: SpacesRolledBack) -> None:
+def other_selected_name(prefix: str, names: Sequence[str]) -> str | UnsetType:
+    """Returns another of the names if the prefix is itself one of them."""
+    return next((name for name in names if name != prefix), UNSET) if prefix in names else UNSET
+
+
+async def warn_if_name_was_prefix(cluster: RequestSender, prefix: str, result: SpacesRolledBack) -> SpacesRolledBack:
+    """Logs the warning, and adds it to a result that lacks it.
+
+    An older node does not report it, and a node of a fleet does not see the names in other clusters.
+    """
     if not prefix[-1:].isalnum() or not (result.changed or result.made):
-        return  # `room-` is evidently meant as a prefix
-    names: list[str] = []
-    with suppress(LastgoodError):  # the rollback has succeeded, so its result must be returned
-        names = [space.name for space in await cluster.ask(ListSpaces(prefix=prefix, limit=2))]
-    other_names = [name for name in (*(result.deleted or ()), *names) if name != prefix]
-    if prefix not in names or not other_names:
-        return
+        return result  # `room-` is evidently meant as a prefix
+    if result.also_selected is UNSET:
+        names: list[str] = []
+        with suppress(LastgoodError):  # the rollback has succeeded, so its result must be returned
+            names = [space.name for space in await cluster.ask(ListSpaces(prefix=prefix, limit=2))]
+        other_name = other_selected_name(prefix, [*(result.deleted or ()), *names])
+        if other_name is UNSET:
+            return result
+        result = with_caveats(replace(result, prefix=prefix, also_selected=other_name))
     undo = "" if result.undo is None else f" To undo it, call rollback(to={result.undo!r})."
     _log.warning(
         "rollback(%r) selects every space whose name starts with %r, such as %s. For one space, pass names=[%r].%s",
-        prefix, prefix, other_names[0], prefix, undo,
+        prefix, prefix, result.also_selected, prefix, undo,
     )  # fmt: skip
+    return result

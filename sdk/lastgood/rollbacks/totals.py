@@ -11,7 +11,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from lastgood.answers import Overwritten, SpacesRolledBack
-from lastgood.rollbacks.caveats import with_caveats
+from lastgood.rollbacks.caveats import RELABELLED_NAMES_MAX, with_caveats
 from lastgood.states.migration_count import ROLLBACK_WARNING
 
 OTHER_AUTHORS_MAX: Final = 1_000
@@ -67,6 +67,15 @@ def sum_results(results: Sequence[SpacesRolledBack]) -> SpacesRolledBack:
     totals["overwritten"] = dict(sorted(chain(*(counts.items() for counts in values("overwritten")))))
     for field in ("since", "until"):
         totals[field] = next(filter(None, values(field)), None)
+    for field in ("by_others", "after_period"):
+        totals[field] = sum(values(field)) if values(field) else UNSET
+    for field in ("also_selected", "may_miss_shortened"):
+        totals[field] = next(iter(values(field)), UNSET)
+    totals["prefixes"] = list(dict.fromkeys(chain(*values("prefixes")))) or UNSET
+    totals["relabelled"] = sorted(chain(*values("relabelled")))[:RELABELLED_NAMES_MAX] or UNSET
+    if taken_times := sorted({*values("taken"), *values("first_taken")}):  # nodes write all times in UTC
+        totals["taken"] = taken_times[-1]
+        totals["first_taken"] = taken_times[0] if len(taken_times) > 1 else UNSET
     totals["notice"] = _combined_notice(values("notice")) or UNSET
     totals["deletion_risk"] = max(values("deletion_risk"))
     totals["paused_ms"] = max(values("paused_ms"), default=UNSET)

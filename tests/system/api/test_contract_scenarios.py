@@ -107,6 +107,7 @@ def test_rollback_restores_the_bytes_and_can_itself_be_rolled_back(api, room):
     dry = api.good("POST", f"/v1/spaces/{room}/rollback", {"to": "@v1", "dry_run": True})
     costs = {"undone": 1, "authors": [{"by": None, "program": "", "count": 1}]}
     assert "would discard 1 later change" in dry.pop("advice")
+    assert dry.pop("taken") == api.good("GET", f"/v1/spaces/{room}/snapshots/@v1")["created"]
     assert dry == {"dry_run": True, "pages_changed": 1, "ranges": [[1, 1]], "to_lvc": 3, **costs}
     done = api.good("POST", f"/v1/spaces/{room}/rollback", {"to": "@v1"})
     assert (done["from_lvc"], done["to_lvc"], done["lvc"], done["snapshot"], done["pages_reverted"]) == (4, 3, 5, 1, 1)

@@ -10,8 +10,11 @@ from urllib.parse import urlencode
 from uuid import uuid4
 
 import pytest
+from click.testing import CliRunner, Result
+from msgspec import UNSET
 
 import lastgood.sync
+from lastgood_server.tools.cli.main import cli
 from lastgood_server.tools.local import LocalCluster
 from tests.system.contract_client import Client, stream_all
 from tests.system.users import User
@@ -264,6 +267,57 @@ def test_rollback_warns_if_a_name_was_read_as_a_prefix(
     assert f"rollback(to={result.undo!r})" in caplog.messages[1]
     store.rollback(to=result.undo)
     assert store.get(newer_name) == state_of(1)
+
+
+def test_star_in_the_path_of_a_listing_must_be_a_key(api: Client, store: lastgood.sync.Store) -> None:
+    store.put("star-1", {"players": {"ann": {"gold": -1}}})
+    assert api.ask("GET", "/v1/states?prefix=star-&path=/players/*/gold").code == "bad_request"
+    with pytest.raises(lastgood.BadRequest, match=r"replace \* with a name"):
+        list(store.states("star-", path="players/*/gold"))
+    store.put("star-2", {"players": {"*": {"level": 1}}})
+    assert len(api.good("GET", "/v1/states?prefix=star-&path=/players/*/gold&limit=1")["states"]) == 1
+    assert [row.state for row in store.states("star-", path="players/*/level")] == [UNSET, 1]
+
+
+def test_long_prefix_warns_of_shortened_names(
+    api: Client, store: lastgood.sync.Store, caplog: pytest.LogCaptureFixture
+) -> None:
+    directory = "d" * 100
+    store.put(f"{directory}a", 1)
+    assert len(list(store.states(directory))) == len(list(store.spaces(directory))) == 1 and not caplog.messages
+    assert "x-lastgood-warning" not in api.ask("GET", f"/v1/spaces?prefix={directory}").headers
+
+    store.put(lastgood.space_name(directory + "a" * 40), 2)
+    assert len(list(store.states(directory[:94]))) == 2 and not caplog.messages
+    list(store.states(directory[:95]))
+    list(store.spaces(directory[:96]))
+    store.snapshot_many(prefix=directory, label="good")
+    assert ["shortened" in text for text in caplog.messages] == [True] * 3
+    assert "shortened" in store.rollback(prefix=directory, to="good").warnings[0]
+    assert "shortened" in api.ask("GET", f"/v1/spaces?prefix={directory}").headers["x-lastgood-warning"]
+
+
+def test_commands_say_what_they_selected(running: LocalCluster, store: lastgood.sync.Store) -> None:
+    def run(*words: object) -> Result:
+        result = CliRunner().invoke(cli, [*map(str, words), "--endpoints", running.endpoints[0]])
+        assert result.exit_code == 0, result.output
+        return result
+
+    store.put("said-1", {"gold": 1})
+    store.snapshot_many(prefix="said-", label="good")
+    for selection in (["said-1"], ["--prefix", "said-"], ["--prefix", "said-", "--only", "gold"]):
+        for mode in (["--dry-run"], []):
+            store.put("said-1", {"gold": -1})
+            result = run("rollback", *selection, "--to", "good", *mode)
+            assert "snapshot taken at 2" in result.stderr and "taken" not in result.stdout
+    assert run("list", "said-", "--where", "gold < 0").stderr == ""
+    assert "was read as a prefix" in run("list", "gold").stderr
+
+    store.kv.put("cfg/limit", b"1")
+    index = store.kv.list("cfg/").index
+    store.kv.put("cfg/limit", b"2")
+    store.kv.put("cfg/limit_max", b"3")
+    assert "cfg/limit, cfg/limit_max" in run("kv", "rollback", "cfg/limit", "--to", index).stderr
 
 
 def test_errors_explain_fields_and_future_versions(api: Client, cave: lastgood.sync.Space) -> None:

@@ -50,6 +50,36 @@ async def test_preview_counts_the_later_changes_and_recommends_a_repair(leader, 
     assert (result.advice, result.warnings, result.overwritten) == ("", [], {})
 
 
+@pytest.mark.parametrize("only", [{}, {"only": SEARCH["only"]}])
+@pytest.mark.parametrize(
+    ("by", "has_period", "lead"),
+    [
+        ("game 2", False, "2 changes by other authors, out of 6 later changes."),
+        (None, True, "2 changes made after the period, out of 6 later changes."),
+        ("game 2", True, "1 change by other authors and 2 changes made after the period, out of 6 later changes."),
+        ("game", False, "6 later changes. If some of the changes were valid"),
+    ],
+)
+async def test_preview_leads_with_the_changes_outside_the_incident(leader, only, by, has_period, lead) -> None:
+    since = shown(leader.wall_ms - 2_500)
+    save(leader, "a1", -2, "game 1")
+    until = shown(leader.wall_ms + 500)
+    save(leader, "a1", -3, "game 1")
+    save(leader, "a2", -3, "game 2")
+    period = {"since": since, "until": until} if has_period else {}
+    preview = await leader.ask(dry_run=True, where=SEARCH["where"], changed_by=by or UNSET, **only, **period)
+    assert preview.advice.startswith(f"This rollback would discard {lead}")
+    assert sum_results([preview]).advice == preview.advice
+
+
+async def test_unknown_authors_do_not_count_as_other_authors(leader, monkeypatch) -> None:
+    monkeypatch.setattr(report, "AUTHOR_LOOKUP_SPACES_MAX", 1)
+    for name in ROOMS:
+        save(leader, name, -2, "game 1")
+    preview = await leader.ask(dry_run=True, to="@good", changed_by="game 2")
+    assert preview.by_others == 1 and "Not all changes could be examined" in preview.advice
+
+
 async def test_preview_of_one_space_recommends_a_repair_only_if_it_discards_changes(leader) -> None:
     for lvc, count in ((1, 1), (2, 0)):
         advice = (await leader.answer(requests.PostRollback(space="a1", lvc=lvc, dry_run=True))).body.advice

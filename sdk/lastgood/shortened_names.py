@@ -1,0 +1,95 @@
+"""Detects that a prefix may miss spaces whose names `space_name` has shortened.
+
+A shortened name keeps only the beginning of its key, so a longer prefix cannot select it. Whether its key has that
+prefix is unknown, which is why the result is a warning and not an error. Nodes and the SDK both use this check.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
+from typing import Any, Final, TypeVar
+
+from lastgood import requests
+from lastgood.errors import LastgoodError, NotFound
+from lastgood.names import SHORTENED_KEPT_CHARS, SHORTENED_MARK
+from lastgood.protocols import RequestSender
+
+PREFIX_REQUESTS: Final = frozenset(
+    {
+        requests.CreateSnapshots,
+        requests.ExtendUpdate,
+        requests.GetChangedFields,
+        requests.GetChanges,
+        requests.ListAllSnapshots,
+        requests.ListDeletedSpaces,
+        requests.ListSpaces,
+        requests.ListStates,
+        requests.OpenUpdates,
+        requests.PostRollbacks,
+        requests.WatchSpaces,
+    }
+)
+SHORTENED_NAMES_WARNING: Final = (
+    f"This prefix may miss spaces whose names were shortened by space_name, because such names keep only their first "
+    f"{SHORTENED_KEPT_CHARS} characters. Use a shorter prefix, or select the spaces by name."
+)
+NAMES_TO_CHECK: Final = 2  # the prefix itself may be one of the shortened names
+REPORTED_PREFIXES_MAX: Final = 1_024
+
+_log: Final = logging.getLogger("lastgood.names")
+
+T = TypeVar("T")
+
+
+def shortened_prefix(prefix: str | None) -> str | None:
+    """Returns how the shortened names that `prefix` may miss begin, or None if it cannot miss any."""
+    if prefix is None or len(prefix) <= SHORTENED_KEPT_CHARS:
+        return None
+    start = prefix[:SHORTENED_KEPT_CHARS] + SHORTENED_MARK
+    return None if start.startswith(prefix) else start
+
+
+def long_prefix_of(request: Any) -> str | None:
+    """Returns the prefix by which a request selects spaces, if it is long enough to miss shortened names."""
+    prefix = request.prefix if type(request) in PREFIX_REQUESTS else None
+    return prefix if prefix and shortened_prefix(prefix) else None
+
+
+def misses_shortened_names(prefix: str | None, first_names: Callable[[str, int], Iterable[str]]) -> bool:
+    """`first_names` receives a prefix and a limit, and returns the names of the first spaces under that prefix."""
+    start = shortened_prefix(prefix)
+    return start is not None and any(not name.startswith(prefix or "") for name in first_names(start, NAMES_TO_CHECK))
+
+
+class ShortenedNameCheck:
+    """Runs the check for a client, which also covers older nodes and all clusters of a fleet."""
+
+    def __init__(self) -> None:
+        self._reported_prefixes: set[str] = set()
+
+    async def warn(self, cluster: RequestSender, prefix: str) -> bool:
+        """Returns whether the prefix may miss shortened names, and logs that once for each prefix."""
+        if (start := shortened_prefix(prefix)) is None:
+            return False
+        with suppress(LastgoodError):  # a failed lookup does not show that there are no such names
+            spaces = await cluster.ask(requests.ListSpaces(prefix=start, limit=NAMES_TO_CHECK))
+            if not misses_shortened_names(prefix, lambda *_: [space.name for space in spaces]):
+                return False
+        if prefix not in self._reported_prefixes:
+            if len(self._reported_prefixes) == REPORTED_PREFIXES_MAX:
+                self._reported_prefixes.clear()
+            self._reported_prefixes.add(prefix)
+            _log.warning("%s The prefix is %r.", SHORTENED_NAMES_WARNING, prefix)
+        return True
+
+    async def warn_with_response(self, cluster: RequestSender, prefix: str, response: Awaitable[T]) -> T:
+        """Waits for a request that has already been sent, so that the check does not reorder requests."""
+        try:
+            result = await response
+        except NotFound:  # possibly because all names under the prefix are shortened
+            await self.warn(cluster, prefix)
+            raise
+        await self.warn(cluster, prefix)
+        return result
