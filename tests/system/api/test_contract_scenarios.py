@@ -3,7 +3,10 @@
 import concurrent.futures
 import http.client
 import json
+from base64 import b64decode
 from datetime import UTC, datetime
+from itertools import groupby
+from operator import itemgetter
 from urllib.parse import urlsplit
 
 import msgspec
@@ -134,6 +137,34 @@ def test_wal_is_listed_oldest_first_without_gaps(api, room):
     assert [record["log_seq"] for record in page.body] == [1, 2, 3]
     assert page.headers["link"].endswith('rel="next"')
     assert api.good("GET", _next(page))[0]["log_seq"] == 4
+
+
+def test_earlier_states_can_be_rebuilt_from_the_wal(api, room):
+    path = f"/v1/spaces/{room}"
+    states = [api.good("GET", f"{path}/data")]
+    for transaction in (
+        {"writes": [{"offset": 0, "data": b64(bytes(range(1, 251)) * 80)}]},
+        {"writes": [], "size": 19_990},  # within the last page
+        {"writes": [{"offset": 4_000, "data": b64(b"x" * 17_000)}], "size": 5_000},  # whole pages, just written
+        {"writes": [], "size": 6_000},
+        {"writes": [], "size": 0},
+    ):
+        api.good("POST", f"{path}/tx", transaction)
+        states.append(api.good("GET", f"{path}/data"))
+    records = api.good("GET", f"{path}/wal?from_seq=5")
+    assert [record["offset"] for record in records if "removed_at" in record] == [19_990, 5_000, 0]
+
+    content = bytearray(states.pop())
+    for _, records_of_version in groupby(reversed(records), key=itemgetter("lvc")):
+        for record in records_of_version:
+            offset, size = record["offset"], record["size_before"]
+            before = b64decode(record["before"] or "")
+            if "removed_at" in record:
+                before = api.good("GET", f"{path}/data?at={record['removed_at']}&offset={offset}")
+            content[offset : offset + len(before)] = before
+            content = content[:size].ljust(size, b"\0")
+        assert content == states.pop()
+    assert not states
 
 
 def _next(reply):
