@@ -42,6 +42,9 @@ class LastGoodSearch:
         positions = {group: position for position, group in enumerate(groups)}
         rollbacks_ahead = sorted(job.partial_rollbacks)  # the resulting and the target version of each partial rollback
         rollbacks_passed: list[tuple[int, bytes, bytes]] = []  # the target version, and the contents before and after
+        groups_by_undo: dict[int, set[Binding]] = {}  # by the LVC of an undo: the groups that it changed
+        discarded_groups: set[Binding] = set()  # an undo has discarded their values in the version at hand
+        unverified_groups: set[Binding] = set()  # these must be bad in their next version that is not discarded
         last_index = -1
         last_content = job.content
         for index, (step, content) in enumerate(zip(job.steps, job.older_contents(), strict=True)):
@@ -52,14 +55,30 @@ class LastGoodSearch:
                 _, target_lvc = rollbacks_ahead.pop()
                 rollbacks_passed.append((target_lvc, content, last_content))
                 self.waypoints |= {last_index: last_content, index: content}
+            undo_lvcs = job.undos_of(step.lvc)
+            for undo_lvc in undo_lvcs:
+                if undo_lvc not in groups_by_undo:
+                    groups_by_undo[undo_lvc] = judge.differing_groups(content, last_content, pending_groups)
+                    self.waypoints |= {last_index: last_content, index: content}
+            previously_discarded = discarded_groups
+            discarded_groups = set[Binding]().union(*(groups_by_undo[undo_lvc] for undo_lvc in undo_lvcs))
+            if previously_discarded - discarded_groups:
+                judge.forget_versions()
             last_index = index
             last_content = content
 
-            if step.lvc in job.required_bad_lvcs:
+            is_required_bad = step.lvc in job.required_bad_lvcs
+            if is_required_bad:
+                unverified_groups = set(pending_groups)
+            if is_required_bad or unverified_groups - discarded_groups:
                 self.waypoints[index] = content
-                pending_groups = dict.fromkeys(judge.bad_groups(content, pending_groups), True)
+                due_groups = unverified_groups - discarded_groups
+                unverified_groups -= due_groups
+                for group in due_groups.difference(judge.bad_groups(content, due_groups)):
+                    del pending_groups[group]
                 if not pending_groups:
                     break
+            if is_required_bad:
                 continue
             if index < job.examined_count:  # judging these again could use up the time of every task
                 good_groups = [
@@ -68,7 +87,10 @@ class LastGoodSearch:
                     if groups[position] in pending_groups
                 ]
             else:
-                good_groups = judge.good_groups(content, pending_groups) if job.may_be_good(step.lvc) else []
+                candidates = pending_groups
+                if discarded_groups:
+                    candidates = {group: True for group in pending_groups if group not in discarded_groups}
+                good_groups = judge.good_groups(content, candidates) if candidates and job.may_be_good(step.lvc) else []
             if not good_groups:
                 continue
             self.good_groups_by_lvc[step.lvc] = [positions[group] for group in good_groups]

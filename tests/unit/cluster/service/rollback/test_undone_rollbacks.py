@@ -1,0 +1,130 @@
+"""The search for good values after a partial rollback was undone. test_undo_model.py covers random histories."""
+
+from __future__ import annotations
+
+import pytest
+
+from lastgood_server.cluster.sandbox import judges, last_good
+from lastgood_server.node.log.commands import CreateSpaceOp
+from tests.unit.cluster.service.rollback.leader import Leader
+from tests.unit.cluster.service.rollback.test_period import GOLD, SMALL_UNDO_LOG, gold_of, pause, save
+
+
+@pytest.fixture(params=["undo log", "archive", "excerpts", "interrupted search"])
+async def leader(tmp_path, request, monkeypatch):
+    if request.param == "excerpts":
+        monkeypatch.setattr(judges, "EXCERPT_BYTES_MIN", 0)
+    if request.param == "interrupted search":
+        monkeypatch.setattr(last_good, "PAUSE_AFTER_S", -1)
+    leader = Leader(tmp_path, SMALL_UNDO_LOG if request.param == "archive" else None)
+    await leader.archivist.tick()
+    leader.one(CreateSpaceOp("a1"))
+    yield leader
+    leader.close()
+
+
+async def play(leader: Leader, **gold: int) -> None:
+    save(leader, **gold)
+    await leader.archivist.tick()
+
+
+async def roll_back_too_far(leader: Leader) -> tuple[str, str]:
+    """Gives Ann 100 gold although she last had 5,000. Returns a time before the damage, and the undo label."""
+    await play(leader, ann=100, bob=1)
+    too_early = pause(leader)
+    await play(leader, ann=5_000, bob=1)
+    since = pause(leader)
+    await play(leader, ann=-1, bob=1)
+    undo = (await leader.ask(at=too_early, **GOLD)).undo
+    assert gold_of(leader)["ann"] == 100
+    return since, undo
+
+
+@pytest.mark.parametrize("arguments", [GOLD, {"where": GOLD["where"]}], ids=["part", "whole"])
+@pytest.mark.parametrize("later_saves", [0, 25])
+async def test_values_of_an_undone_rollback_are_not_good(leader, arguments: dict[str, str], later_saves: int) -> None:
+    _, undo = await roll_back_too_far(leader)
+    await leader.ask(to=undo)
+    for turn in range(later_saves):
+        await play(leader, ann=-turn - 2, bob=1)
+    await leader.ask(**arguments)
+    assert gold_of(leader)["ann"] == 5_000
+
+
+@pytest.mark.parametrize("is_busy", [False, True])
+async def test_undo_discards_only_the_values_that_it_changed(leader, is_busy: bool) -> None:
+    _, undo = await roll_back_too_far(leader)
+    await play(leader, ann=120, bob=7)
+    await play(leader, ann=-5, bob=-1)
+    await leader.ask(to=undo)
+
+    def save_again() -> None:
+        if (gold := gold_of(leader)["ann"]) < 0:
+            save(leader, ann=gold - 1, bob=-1)
+
+    if is_busy:
+        leader.between = save_again
+    await leader.ask(**GOLD)
+    assert gold_of(leader) == {"ann": 5_000, "bob": 7}
+
+
+async def test_value_that_equals_a_discarded_one_is_good(leader) -> None:
+    await play(leader, ann=100, bob=-1)
+    await play(leader, ann=-1, bob=-1)
+    undo = (await leader.ask(**GOLD)).undo
+    await play(leader, ann=100, bob=-2)
+    await leader.ask(to=undo)
+    await leader.ask(**GOLD)
+    assert gold_of(leader) == {"ann": 100, "bob": -2}
+
+
+async def test_period_may_end_between_a_rollback_and_its_undo(leader) -> None:
+    since, undo = await roll_back_too_far(leader)
+    await play(leader, ann=120, bob=7)
+    await play(leader, ann=130, bob=-1)
+    until = pause(leader)
+    await play(leader, ann=140, bob=-2)
+    await leader.ask(to=undo)
+    await leader.ask(since=since, until=until, **GOLD)
+    assert gold_of(leader) == {"ann": 5_000, "bob": 7}
+
+
+async def test_value_that_was_good_before_an_undone_rollback_is_outside_the_period(leader) -> None:
+    await play(leader, ann=-1)
+    since = pause(leader)
+    await play(leader, ann=50)
+    undo = (await leader.ask(at=since, only=GOLD["only"])).undo
+    until = pause(leader)
+    await leader.ask(to=undo)
+    await play(leader, ann=-2)
+    assert (await leader.ask(since=since, until=until, **GOLD)).changed == 0
+
+
+async def test_old_debt_stays_if_the_period_starts_before_an_undone_rollback(leader) -> None:
+    await play(leader, ann=10, bob=5_000)
+    await play(leader, ann=-30, bob=5_000)
+    since = pause(leader)
+    await play(leader, ann=-30, bob=-1)
+    await leader.ask(to=(await leader.ask(**GOLD)).undo)
+    await leader.ask(since=since, **GOLD)
+    assert gold_of(leader) == {"ann": -30, "bob": 5_000}
+
+
+async def test_rollback_is_in_effect_again_after_its_undo_was_undone(leader) -> None:
+    _, undo = await roll_back_too_far(leader)
+    await play(leader, ann=120, bob=1)
+    redo = (await leader.ask(to=undo)).undo
+    await play(leader, ann=7, bob=1)
+    await leader.ask(to=redo)
+    await play(leader, ann=-1, bob=1)
+    await leader.ask(**GOLD)
+    assert gold_of(leader)["ann"] == 120
+
+
+async def test_rollback_may_be_undone_twice(leader) -> None:
+    _, undo = await roll_back_too_far(leader)
+    await leader.ask(to=undo)
+    await play(leader, ann=-2, bob=1)
+    await leader.ask(to=undo)
+    await leader.ask(**GOLD)
+    assert gold_of(leader)["ann"] == 5_000
