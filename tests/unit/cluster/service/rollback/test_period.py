@@ -10,12 +10,10 @@ from lastgood_server.cluster.answer import ProblemError
 from lastgood_server.cluster.sandbox import last_good
 from lastgood_server.cluster.service.rollback.plan import REASON_OUTSIDE_PERIOD
 from lastgood_server.node.log.commands import CreateSpaceOp, RollbackOp
-from lastgood_server.node.log.limits import StateLimits
 from tests.unit.cluster.service.rollback.leader import Leader, shown
+from tests.unit.cluster.service.rollback.players import GOLD, SMALL_UNDO_LOG, gold_of, pause, save
 
-GOLD = {"where": "players/*/gold < 0", "only": "players/*/gold"}
 DAY_MS = 86_400_000
-SMALL_UNDO_LOG = StateLimits(undo_bytes_total=1_000)
 
 
 @pytest.fixture
@@ -24,20 +22,6 @@ async def leader(tmp_path, request):
     leader.one(CreateSpaceOp("a1"))
     yield leader
     leader.close()
-
-
-def save(leader: Leader, by: str | None = None, name: str = "a1", **gold: int) -> None:
-    leader.save(name, {"players": {player: {"gold": amount} for player, amount in gold.items()}}, by)
-
-
-def gold_of(leader: Leader) -> dict[str, int]:
-    return {player: fields["gold"] for player, fields in leader.load("a1")["players"].items()}
-
-
-def pause(leader: Leader) -> str:
-    """Returns a time between the previous save and the next one."""
-    leader.now_ms += 2_000
-    return shown(leader.wall_ms - 1_000)
 
 
 async def test_only_values_that_became_bad_within_the_period_are_restored(leader) -> None:

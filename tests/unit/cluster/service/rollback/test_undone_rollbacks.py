@@ -6,11 +6,12 @@ import pytest
 
 from lastgood_server.cluster.sandbox import judges, last_good
 from lastgood_server.node.log.commands import CreateSpaceOp
+from tests.tiers import slow_after
 from tests.unit.cluster.service.rollback.leader import Leader
-from tests.unit.cluster.service.rollback.test_period import GOLD, SMALL_UNDO_LOG, gold_of, pause, save
+from tests.unit.cluster.service.rollback.players import GOLD, SMALL_UNDO_LOG, gold_of, pause, save
 
 
-@pytest.fixture(params=["undo log", "archive", "excerpts", "interrupted search"])
+@pytest.fixture(params=slow_after(2, ["undo log", "excerpts", "archive", "interrupted search"]))
 async def leader(tmp_path, request, monkeypatch):
     if request.param == "excerpts":
         monkeypatch.setattr(judges, "EXCERPT_BYTES_MIN", 0)
