@@ -129,3 +129,17 @@ async def test_rollback_may_be_undone_twice(leader) -> None:
     await leader.ask(to=undo)
     await leader.ask(**GOLD)
     assert gold_of(leader)["ann"] == 5_000
+
+
+async def test_rollback_of_another_part_is_not_mistaken_for_an_undo(leader) -> None:
+    def save_room(hp: int, level: int, gold: int) -> None:
+        leader.save("a1", {"hp": hp, "level": level, "players": {"ann": {"gold": gold}}})
+
+    save_room(hp=1, level=1, gold=5)
+    save_room(hp=-1, level=1, gold=5)
+    before_rollback = pause(leader)
+    await leader.ask(where="hp < 0", only="hp")
+    save_room(hp=1, level=-1, gold=-1)
+    await leader.ask(at=before_rollback, **GOLD)
+    await leader.ask(where="level < 0")
+    assert leader.load("a1") == {"hp": 1, "level": 1, "players": {"ann": {"gold": 5}}}
