@@ -17,12 +17,13 @@ from typing import Final
 
 import msgspec
 
-from lastgood_server.node.log.commands import Replacement, ReplacePartsOp, ReplaceSpacesOp
+from lastgood_server.node.log.commands import Replacement, ReplacePartsOp, ReplaceSpacesOp, is_undo_label
+from lastgood_server.node.log.levels import DISTINCT_UNDOS
 from lastgood_server.node.log.results import Refusal, Result, SpacesRolledBack
 from lastgood_server.node.rollback.catch_up import find_metadata
 from lastgood_server.node.rollback.many_spaces import undo_label
 from lastgood_server.node.state.registry import Registry
-from lastgood_server.node.tables.bulk import BulkReplace, BulkReplacePart
+from lastgood_server.node.tables.bulk import BulkReplace, BulkReplaceMembers, BulkReplacePart
 from lastgood_server.node.writes.catalogue import Catalogue, check_reason, update_in_progress_refusal
 from lastgood_server.node.writes.keys import KeyChanges
 
@@ -95,7 +96,9 @@ def replace_spaces(
 
     make_operation: Callable[..., BulkReplace] = BulkReplace
     if isinstance(request, ReplacePartsOp):
-        make_operation = partial(BulkReplacePart, path=request.only or "", in_all_members=request.everywhere)
+        is_by_condition = not request.everywhere and not is_undo_label(request.to)
+        operation_type = BulkReplaceMembers if is_by_condition and registry.level >= DISTINCT_UNDOS else BulkReplacePart
+        make_operation = partial(operation_type, path=request.only or "", in_all_members=request.everywhere)
         if request.steps:  # key-value changes that are committed together with the rollback
             for key_outcome in keys.run(request.steps, request.reason):
                 if isinstance(key_outcome, Refusal):

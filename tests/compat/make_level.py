@@ -73,7 +73,7 @@ async def fill(endpoints: list[str]) -> dict[str, Any]:
         await store.put("match-1", {"score": 1})
         await store.snapshot_many(prefix="match-", label="kickoff")
         await store.put("match-2", {"score": 2})
-        await store.rollback(prefix="match-", to="@kickoff")
+        deleting = await store.rollback(prefix="match-", to="@kickoff")
 
         # A release that has ended well, and can be taken back with its spaces.
         table = await store.space("table-1", create=True)
@@ -91,7 +91,7 @@ async def fill(endpoints: list[str]) -> dict[str, Any]:
             held = await space.read()
             kept = {str(one.id): {"label": one.label, "root": one.root} async for one in space.snapshots()}
             spaces[name] = {"size": len(held), "sha256": hashlib.sha256(held).hexdigest(), "snapshots": kept}
-    return {"spaces": spaces, "states": states, "moments": moments, "rooms": SPACES}
+    return {"spaces": spaces, "states": states, "moments": moments, "rooms": SPACES, "undo": deleting.undo}
 
 
 def main() -> None:

@@ -45,6 +45,9 @@ async def go_on(endpoints: list[str], facts: dict[str, Any]) -> None:
         async def gold(*names: str) -> list[int]:
             return [(await (await store.space(name)).load())["gold"] for name in names]
 
+        if "undo" in facts:
+            assert (await store.rollback(to=facts["undo"])).lost == []
+            assert await store.get("match-2") == {"score": 2}
         assert [one.name async for one in store.deleted_spaces()] == ["deleted"]
         assert await (await store.restore_space("deleted")).load() == {"still": "there"}
 

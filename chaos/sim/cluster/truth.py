@@ -66,6 +66,7 @@ from lastgood_server.node.log.commands import (
     Tx,
     spaces_of,
 )
+from lastgood_server.node.log.levels import LASTING_COUNTERS
 from lastgood_server.node.log.results import (
     Refusal,
     Replayed,
@@ -224,6 +225,8 @@ class Truth:
             return
         truth.contexts[space.lvc] = context = space.context()
         wanted = self._expected.get(space.uid)
+        if wanted is not None and not wanted.last_snapshot and self.level >= LASTING_COUNTERS:
+            wanted = wanted._replace(last_snapshot=space.snapshot_seq)  # the rollback's snapshot activates the counters
         if wanted is not None and context != wanted:
             self._bad("6 rollback", f"{where}: dirtiness is {context}, that of the target was {wanted}")
 

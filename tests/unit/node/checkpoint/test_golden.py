@@ -46,9 +46,11 @@ from lastgood_server.node.log.commands import (
     TakeSnapshotsOp,
     Tick,
     Tx,
+    pack_pages,
 )
 from lastgood_server.node.log.levels import (
     DELETION_HISTORY,
+    DISTINCT_UNDOS,
     LAST_CHANGE_TIMES,
     PACKED_SPACES,
     ROLLBACK_HISTORY,
@@ -196,6 +198,18 @@ def test_undo_snapshot_with_deleted_names_matches_golden_file(tmp_path):
     node.apply(RollbackSpacesOp("@good", ""), now_ms=1_002)
     node.checkpoint()
     assert_golden(GOLDEN.parent / "checkpoint-deleting-undo.txt", listing(node, ("mark",)), level=UNDOABLE_DELETIONS)
+
+
+def test_rollback_of_some_members_matches_golden_file(tmp_path):
+    node = DurableNode(str(tmp_path / "n"), [], level=1)
+    node.apply(RaiseLevel(Build(DISTINCT_UNDOS, "0.10.0")), now_ms=1_000)
+    node.apply(CreateSpaceOp("a"), Tx("a", [(0, b"good")]), Tx("a", [(0, b"bad")]), now_ms=1_001)
+    replacement = Replacement(1, 2, 1, 4, (0,), pack_pages([b"good".ljust(4096, b"\0")]), None)
+    node.apply(ReplacePartsOp("14:05", [replacement], {4096: 1}, "", "players/*/gold"), now_ms=1_002)
+    node.apply(Tick(), now_ms=1_003)
+    node.checkpoint()
+    assert [rollback.part for rollback in node.machine.registry.by_name["a"].rollbacks] == [3]
+    assert_golden(GOLDEN.parent / "checkpoint-members.txt", listing(node, (SPACE, "mark")), level=DISTINCT_UNDOS)
 
 
 def test_blob_row_with_holes_matches_golden_file(tmp_path):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from lastgood_server.cluster.sandbox import judges, last_good
-from lastgood_server.node.log.commands import CreateSpaceOp
+from lastgood_server.node.log.commands import CreateSpaceOp, DeleteSnapshotOp
 from tests.tiers import slow_after
 from tests.unit.cluster.service.rollback.leader import Leader
 from tests.unit.cluster.service.rollback.players import GOLD, SMALL_UNDO_LOG, gold_of, pause, save
@@ -131,7 +131,8 @@ async def test_rollback_may_be_undone_twice(leader) -> None:
     assert gold_of(leader)["ann"] == 5_000
 
 
-async def test_rollback_of_another_part_is_not_mistaken_for_an_undo(leader) -> None:
+@pytest.mark.parametrize("has_snapshots", [True, False], ids=["recent", "snapshots removed"])
+async def test_rollback_of_another_part_is_not_mistaken_for_an_undo(leader, has_snapshots) -> None:
     def save_room(hp: int, level: int, gold: int) -> None:
         leader.save("a1", {"hp": hp, "level": level, "players": {"ann": {"gold": gold}}})
 
@@ -141,5 +142,8 @@ async def test_rollback_of_another_part_is_not_mistaken_for_an_undo(leader) -> N
     await leader.ask(where="hp < 0", only="hp")
     save_room(hp=1, level=-1, gold=-1)
     await leader.ask(at=before_rollback, **GOLD)
+    if not has_snapshots:
+        for snapshot in leader.node.machine.snapshots("a1"):
+            leader.one(DeleteSnapshotOp("a1", str(snapshot.id)))
     await leader.ask(where="level < 0")
     assert leader.load("a1") == {"hp": 1, "level": 1, "players": {"ann": {"gold": 5}}}
