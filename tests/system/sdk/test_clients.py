@@ -359,6 +359,7 @@ def test_guard_rolls_back_if_its_context_ends_or_its_block_panics(do, meddler, r
     meddler.once("^POST .*/updates$", cancel_on_the_way)
     if do("guard") == ["guarded"]:  # the answer was faster than the signal
         assert do("fail") == ["failed"]
+    until(lambda: do("load") == ["canceled"], "the signal has not arrived")  # It must not cancel the next context.
     assert do("renew load") == ["ok", "1"]
     assert [one for one in room.api.good("GET", f"{room.path}/updates") if one["state"] == "open"] == []
 
