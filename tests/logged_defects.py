@@ -6,6 +6,7 @@ A node survives both, so the test itself may notice nothing. The simulation repo
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
@@ -90,6 +91,11 @@ def logged_defects(request: pytest.FixtureRequest, defects_in_this_process: list
     if may_start_nodes and "tmp_path" in request.fixturenames:
         request.getfixturevalue("tmp_path")  # It is then removed only after its logs have been searched.
     yield defects_in_this_process
+    # A command that ran in this process may have redirected the log, which a later test expects on stderr.
+    if (logs := sys.modules.get("lastgood_server.cluster.telemetry.logs")) and getattr(
+        logs._sink.stream, "closed", False
+    ):
+        logs.configure(bridge_stdlib=False)
     defects = defects_in_this_process + (node_logs.new_defects() if node_logs else [])
     defects_in_this_process.clear()
     if defects:
