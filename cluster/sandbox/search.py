@@ -6,6 +6,7 @@ the search continues. The *trail* is a shortened list of steps that leads throug
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from time import perf_counter
 
 from lastgood_server.cluster.sandbox.judges import OlderVersionJudge, RollbackCriteria
@@ -42,7 +43,7 @@ class LastGoodSearch:
         positions = {group: position for position, group in enumerate(groups)}
         rollbacks_ahead = sorted(job.partial_rollbacks)  # the resulting and the target version of each partial rollback
         rollbacks_passed: list[tuple[int, bytes, bytes]] = []  # the target version, and the contents before and after
-        groups_by_undo: dict[int, set[Binding]] = {}  # by the LVC of an undo: the groups that it changed
+        groups_by_undo: dict[int, set[Binding]] = {}  # by the LVC of an undo: the groups that it covers
         discarded_groups: set[Binding] = set()  # an undo has discarded their values in the version at hand
         unverified_groups: set[Binding] = set()  # these must be bad in their next version that is not discarded
         last_index = -1
@@ -58,7 +59,9 @@ class LastGoodSearch:
             undo_lvcs = job.undos_of(step.lvc)
             for undo_lvc in undo_lvcs:
                 if undo_lvc not in groups_by_undo:
-                    groups_by_undo[undo_lvc] = judge.differing_groups(content, last_content, pending_groups)
+                    groups_by_undo[undo_lvc] = _undone_groups(
+                        judge, pending_groups, content, last_content, job.contents_around_rollback(undo_lvc)
+                    )
                     self.waypoints |= {last_index: last_content, index: content}
             previously_discarded = discarded_groups
             discarded_groups = set[Binding]().union(*(groups_by_undo[undo_lvc] for undo_lvc in undo_lvcs))
@@ -107,6 +110,23 @@ class LastGoodSearch:
             self.paused_at = last_index + 1
         self.waypoints[last_index] = last_content
         self.waypoints.pop(-1, None)  # -1 stands for the current content, which needs no step
+
+
+def _undone_groups(
+    judge: OlderVersionJudge,
+    groups: Collection[Binding],
+    before_undo: bytes,
+    after_undo: bytes,
+    around_rollback: list[bytes],
+) -> set[Binding]:
+    """Returns the groups that an undo changed, and those that a save had already returned to their earlier value."""
+    changed_by_undo = judge.differing_groups(before_undo, after_undo, groups)
+    if not around_rollback:
+        return changed_by_undo
+    before_rollback, after_rollback = around_rollback
+    changed_by_rollback = judge.differing_groups(before_rollback, after_rollback, groups)
+    still_rolled_back = judge.differing_groups(before_rollback, after_undo, changed_by_rollback)
+    return changed_by_undo | (changed_by_rollback - still_rolled_back)
 
 
 def condense_steps(job: SpaceSearchJob, waypoints: dict[int, bytes]) -> list[SearchStep]:

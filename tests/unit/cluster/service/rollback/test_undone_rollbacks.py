@@ -7,7 +7,7 @@ import pytest
 from lastgood_server.cluster.sandbox import judges, last_good
 from lastgood_server.node.log.commands import CreateSpaceOp, DeleteSnapshotOp
 from tests.tiers import slow_after
-from tests.unit.cluster.service.rollback.leader import Leader
+from tests.unit.cluster.service.rollback.leader import Leader, state_of
 from tests.unit.cluster.service.rollback.players import GOLD, SMALL_UNDO_LOG, gold_of, pause, save
 
 
@@ -67,6 +67,68 @@ async def test_undo_discards_only_the_values_that_it_changed(leader, is_busy: bo
         leader.between = save_again
     await leader.ask(**GOLD)
     assert gold_of(leader) == {"ann": 5_000, "bob": 7}
+
+
+@pytest.mark.parametrize("undo_arguments", [{}, {"only": GOLD["only"]}], ids=["label", "label and path"])
+async def test_undo_that_finds_the_damage_again_cancels_the_rollback(leader, undo_arguments: dict[str, str]) -> None:
+    _, undo = await roll_back_too_far(leader)
+    await play(leader, ann=-1, bob=2)
+    result = await leader.ask(to=undo, **undo_arguments)
+    assert (result.changed, result.writes) == (1, 0)
+    assert (await leader.ask(to=undo, **undo_arguments)).changed == 0
+    await leader.ask(**GOLD)
+    assert gold_of(leader) == {"ann": 5_000, "bob": 2}
+
+
+async def test_undo_by_name_that_finds_the_same_state_cancels_the_rollback(leader) -> None:
+    await play(leader, ann=100)
+    too_early = pause(leader)
+    await play(leader, ann=5_000)
+    await play(leader, ann=-1)
+    damaged_content = leader.bytes_of("a1")
+    undo = (await leader.ask(at=too_early)).undo
+    await play(leader, ann=-1)
+    assert leader.load("a1") == state_of(damaged_content)
+    await leader.ask(to=undo, names=["a1"])
+    await leader.ask(**GOLD)
+    assert gold_of(leader) == {"ann": 5_000}
+
+
+async def test_undo_of_another_path_does_not_cancel_the_rollback(leader) -> None:
+    _, undo = await roll_back_too_far(leader)
+    assert (await leader.ask(to=undo, only="players/bob/gold")).changed == 0
+    await play(leader, ann=-1, bob=1)
+    await leader.ask(**GOLD)
+    assert gold_of(leader)["ann"] == 100
+
+
+@pytest.mark.parametrize("later_saves", [0, 25])
+async def test_undo_cancels_the_rollback_of_a_member_that_has_the_damage_again(leader, later_saves: int) -> None:
+    await play(leader, ann=100, bob=200, eve=1)
+    too_early = pause(leader)
+    await play(leader, ann=5_000, bob=6_000, eve=1)
+    await play(leader, ann=-1, bob=-1, eve=1)
+    undo = (await leader.ask(at=too_early, **GOLD)).undo
+    await play(leader, ann=100, bob=200, eve=7)
+    await play(leader, ann=-1, bob=200, eve=-1)
+    await leader.ask(to=undo)
+    for turn in range(later_saves):
+        await play(leader, ann=-turn - 2, bob=-1, eve=-1)
+    await leader.ask(**GOLD)
+    assert gold_of(leader) == {"ann": 5_000, "bob": 6_000, "eve": 7}
+
+
+async def test_rollback_stays_in_effect_for_members_that_its_undo_did_not_select(leader) -> None:
+    await play(leader, ann=100, bob=200)
+    too_early = pause(leader)
+    await play(leader, ann=5_000, bob=6_000)
+    await play(leader, ann=-1, bob=-1)
+    undo = (await leader.ask(at=too_early, **GOLD)).undo
+    await play(leader, ann=100, bob=250)
+    await play(leader, ann=100, bob=-2)
+    await leader.ask(to=undo, only="players/ann/gold")
+    await leader.ask(**GOLD)
+    assert gold_of(leader) == {"ann": 5_000, "bob": 250}
 
 
 async def test_value_that_equals_a_discarded_one_is_good(leader) -> None:
