@@ -7,7 +7,7 @@ import { CancelButton, Dialog, ErrorMessage, OutdatedPreview, rollbackButtonLabe
 import { FieldChanges } from "./state.js";
 import { previewRollback, useRollback } from "./rollback-many.js";
 import { ReversalDialog } from "./undo.js";
-import { FullRollbackCosts, RepairHint, SelectiveRollbackCosts, Warnings } from "./warnings.js";
+import { FullRollbackCosts, RepairHint, SelectiveRollbackCosts, SnapshotTime, Warnings } from "./warnings.js";
 
 const SPACES_SHOWN = 20;
 const AUTHORS_SHOWN = 3;
@@ -47,6 +47,7 @@ function Preview({ report, body, suggestion }) {
   const { spaces } = report;
   return html`<div id="dry-run">
     <ul class="facts">
+      <${SnapshotTime} ...${report} />
       <${spaces ? SelectiveRollbackCosts : FullRollbackCosts} ...${report} />
       ${report.writes > 0 && html`<${RepairHint} />`}
       ${spaces && html`<li><b>${summarizePreview(report, body)}</b></li>`}
@@ -104,6 +105,7 @@ function Result({ result, body, previewReport, onClose }) {
   const { warnings } = result.warnings?.length ? result : previewReport;
   return html`<${Dialog} title="Roll back" onClose=${onClose}>
     <p class="good" role="status" id="taken-back">${summarizeResult(result, body)}</p>
+    ${result.taken && html`<ul class="facts"><${SnapshotTime} ...${result} /></ul>`}
     <${Warnings} report=${{ incomplete, notice, ...result, warnings, without: skipped }} />
     <footer>
       ${result.undo && html`<button type="button" id="undo" onClick=${() => setUndoing(true)}>Undo …</button>`}

@@ -1,6 +1,7 @@
 // The costs and warnings of a rollback or its preview. Every dialog uses them, and they match `lastgood rollback`.
 import { html } from "./html.js";
-import { formatCount, pluralize } from "./format.js";
+import { clock } from "./store.js";
+import { formatCount, formatExactTime, formatSize, pluralize } from "./format.js";
 
 const NAMES_SHOWN = 3;
 const SAVES_SHOWN = 20;
@@ -16,8 +17,25 @@ const authorBreakdown = (authors = []) => authors.some(({ program }) => program)
 
 export const RepairHint = () => html`<li>If some of the changes were valid, <code>lastgood repair</code> is the better choice.</li>`;
 
+/** Says when the target was taken, because a label can be much older than the user assumes. */
+export function SnapshotTime({ taken, first_taken: firstTaken }) {
+  const time = (at) => html`<time datetime=${at} title=${at}>${formatExactTime(at, clock.now())}</time>`;
+  if (firstTaken) return html`<li>The snapshots were taken from ${time(firstTaken)} to ${time(taken)}.</li>`;
+  return taken && html`<li>The snapshot was taken at ${time(taken)}.</li>`;
+}
+
+/** Leads with the changes that the incident did not cause, because they are probably valid. */
+function UnrelatedChanges({ by_others: byOthers, after_period: afterPeriod }) {
+  const amounts = [
+    byOthers > 0 && `${pluralize(byOthers, "change")} by other authors`,
+    afterPeriod > 0 && `${pluralize(afterPeriod, "change")} made after the period`,
+  ].filter(Boolean);
+  return amounts.length > 0 && html`<li>This rollback would discard <b>${amounts.join(" and ")}</b>.</li>`;
+}
+
 /** Says how many changes a selective rollback would overwrite. */
-export const SelectiveRollbackCosts = ({ writes, at_most: atMost, authors, only }) => writes > 0 && html`
+export const SelectiveRollbackCosts = ({ writes, at_most: atMost, authors, only, ...report }) => writes > 0 && html`
+  <${UnrelatedChanges} ...${report} />
   <li>${atMost && "At most "}<b>${pluralize(writes, "change")}</b>
     ${only && ` to ${only}`} would be overwritten, good or bad${authorBreakdown(authors)}.</li>`;
 
@@ -31,11 +49,13 @@ function describeUndoneWrites(writeCount, spaceCount) {
 }
 
 /** The costs of a rollback of everything, which also deletes newer spaces. */
-export const FullRollbackCosts = ({ changed, writes, authors, made: createdSince, restored, deleted = [] }) => html`
+export const FullRollbackCosts = ({ changed, writes, authors, made: createdSince, restored, deleted = [],
+  deleted_bytes: deletedBytes }) => html`
   <li>${describeUndoneWrites(writes, changed)}</li>
   ${authorBreakdown(authors) && html`<li>Changes by author${authorBreakdown(authors)}.</li>`}
   ${createdSince > 0 && html`
     <li><b>${pluralize(createdSince, "space")}</b> created since would be deleted: ${joinFirstFew(deleted)}</li>`}
+  ${deletedBytes > 0 && html`<li>The deleted spaces occupy ${formatSize(deletedBytes)} for up to a week.</li>`}
   ${restored > 0 && html`<li>${pluralize(restored, "space")} deleted since would be restored.</li>`}`;
 
 const OneSidedSaves = ({ saves }) => html`

@@ -9,7 +9,7 @@ from lastgood_server.node.log.levels import UNDOABLE_DELETIONS
 from lastgood_server.node.log.results import DeletionReport
 from lastgood_server.node.state import registry as limits
 from lastgood_server.node.state.registry import Registry
-from lastgood_server.node.tables.bulk import BulkDeletingUndoSnapshot, BulkUndoSnapshot
+from lastgood_server.node.tables.bulk import BulkDeletingUndoSnapshot, BulkLargeUndoSnapshot, BulkUndoSnapshot
 
 UIDS_PER_SLICE: Final = 256
 
@@ -58,10 +58,11 @@ def find_lost_names(registry: Registry, undo_label: str, prefix: str) -> Iterato
     """
     lost_names: dict[int, str] = {}
     for snapshot in registry.bulk.labelled(undo_label[1:], None):
-        if not isinstance(snapshot, BulkUndoSnapshot):
-            continue
-        name_by_uid = dict(snapshot.deleted_names) if isinstance(snapshot, BulkDeletingUndoSnapshot) else {}
-        for count, uid in enumerate(snapshot.changed, 1):
+        name_by_uid = {}
+        if isinstance(snapshot, BulkDeletingUndoSnapshot | BulkLargeUndoSnapshot):
+            name_by_uid = dict(snapshot.deleted_names)
+        affected_uids = snapshot.changed if isinstance(snapshot, BulkUndoSnapshot) else tuple(name_by_uid)
+        for count, uid in enumerate(affected_uids, 1):
             if uid not in registry.by_uid and name_by_uid.get(uid, snapshot.prefix).startswith(prefix):
                 lost_names[uid] = name_by_uid.get(uid, f"uid {uid}")
             if count % UIDS_PER_SLICE == 0:

@@ -64,6 +64,7 @@ from lastgood_server.node.state.space import MOMENT, SpaceState
 from lastgood_server.node.tables.bulk import (
     BulkDeletingUndoSnapshot,
     BulkEnd,
+    BulkLargeUndoSnapshot,
     BulkOperation,
     BulkSnapshot,
     BulkUndoSnapshot,
@@ -280,23 +281,26 @@ class BulkRollbacks:
     ) -> Iterator[None]:
         """Takes the bulk snapshots with which the rollback can be undone, one for each target."""
         registry = self.registry
-        # A `BulkUndoSnapshot` also lists the affected spaces, so that the undo leaves all others unchanged.
         make_snapshot: Callable[..., BulkSnapshot] = BulkSnapshot
+        deleted_names = []
+        if registry.level >= UNDOABLE_DELETIONS:
+            for uid in sorted(plan.created_uids)[:UNDO_LIST_SPACES_MAX]:
+                deleted_names.append((uid, registry.spaces.name_of(uid)))
+                yield None
+        # A `BulkUndoSnapshot` also lists the affected spaces, so that the undo leaves all others unchanged.
         affected_count = len(plan.reverted_uids) + len(plan.created_uids) + len(plan.restored_uids)
         if registry.level >= EXACT_BULK_UNDO and affected_count <= UNDO_LIST_SPACES_MAX:
             changed_uids = {*plan.reverted_uids, *plan.created_uids}
             if not plan.bulk_snapshots:
                 changed_uids.difference_update(plan.restored_uids)
             make_snapshot = BulkUndoSnapshot
-            if plan.created_uids and registry.level >= UNDOABLE_DELETIONS:
-                deleted_names = []
-                for uid in sorted(plan.created_uids):
-                    deleted_names.append((uid, registry.spaces.name_of(uid)))
-                    yield None
+            if deleted_names:
                 make_snapshot = partial(BulkDeletingUndoSnapshot, deleted_names=tuple(deleted_names))
             make_snapshot = partial(
                 make_snapshot, changed=tuple(sorted(changed_uids)), restored_uids=tuple(plan.restored_uids)
             )
+        elif deleted_names:
+            make_snapshot = partial(BulkLargeUndoSnapshot, deleted_names=tuple(deleted_names))
         for target in targets:
             if (scope := self._scope_fields(target, prefix)) is not None:
                 registry.add_bulk_operation(

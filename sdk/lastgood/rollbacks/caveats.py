@@ -20,7 +20,9 @@ def preview_advice(count: int, *, at_most: bool = False, deleted_count: int = 0,
     """Says how many later changes a rollback would discard, and how to keep them."""
     amount = f"{'at most ' if at_most else ''}{_count(count, 'later change')}"
     text = f"This {'undo' if is_undo else 'rollback'} would discard {amount}"
-    if deleted_count:
+    if deleted_count and is_undo:  # `count` omits the changes of the spaces that are deleted
+        text += f" and delete {_count(deleted_count, 'space')}, including any changes since the rollback"
+    elif deleted_count:
         text += f" and delete {_count(deleted_count, 'newer space')}"
     if count and not is_undo:
         return f"{text}. If some of the changes were valid, `lastgood repair` is the better choice."

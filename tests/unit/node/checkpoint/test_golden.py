@@ -62,6 +62,7 @@ from lastgood_server.node.log.levels import (
 from lastgood_server.node.log.limits import POSITION_BITS, StateLimits
 from lastgood_server.node.pages.heap import HeapSet
 from lastgood_server.node.pages.page_table import FROZEN, Leaf
+from lastgood_server.node.rollback import many_spaces
 from lastgood_server.node.state.roots import hash_leaf
 from lastgood_server.node.tables import bulk
 from lastgood_server.wal.checks import Corrupt
@@ -198,6 +199,16 @@ def test_undo_snapshot_with_deleted_names_matches_golden_file(tmp_path):
     node.apply(RollbackSpacesOp("@good", ""), now_ms=1_002)
     node.checkpoint()
     assert_golden(GOLDEN.parent / "checkpoint-deleting-undo.txt", listing(node, ("mark",)), level=UNDOABLE_DELETIONS)
+
+
+def test_undo_snapshot_of_a_large_rollback_matches_golden_file(tmp_path, monkeypatch):
+    monkeypatch.setattr(many_spaces, "UNDO_LIST_SPACES_MAX", 1)
+    node = DurableNode(str(tmp_path / "n"), [], level=1)
+    node.apply(RaiseLevel(Build(UNDOABLE_DELETIONS, "0.10.0")), now_ms=1_000)
+    node.apply(CreateSpaceOp("old"), TakeSnapshotsOp(prefix="", label="good"), now_ms=1_001)
+    node.apply(CreateSpaceOp("new"), CreateSpaceOp("newer"), RollbackSpacesOp("@good", ""), now_ms=1_002)
+    node.checkpoint()
+    assert_golden(GOLDEN.parent / "checkpoint-large-undo.txt", listing(node, ("mark",)), level=UNDOABLE_DELETIONS)
 
 
 def test_rollback_of_some_members_matches_golden_file(tmp_path):

@@ -7,6 +7,7 @@ import pytest
 from lastgood.rollbacks.totals import sum_results
 from lastgood_server.node.log import commands as ops
 from lastgood_server.node.log.levels import UNDOABLE_DELETIONS
+from lastgood_server.node.rollback import many_spaces
 from lastgood_server.node.state import registry
 from lastgood_server.node.tables import bulk
 from tests.unit.cluster.service.rollback.leader import PAGE, Leader
@@ -116,3 +117,21 @@ async def test_undo_at_an_older_level_reports_the_uids_of_lost_spaces(leader):
     result = await leader.ask(prefix="match-", to="@good")
     undo = await leader.ask(prefix=None, to=result.undo)
     assert (undo.restored, undo.lost) == (3, [f"uid {uid}" for uid in uids[:2]])
+
+
+async def test_undo_of_a_rollback_that_is_too_large_to_list_names_lost_spaces(leader, monkeypatch):
+    monkeypatch.setattr(many_spaces, "UNDO_LIST_SPACES_MAX", 4)
+    leader.registry.deleted_spaces_max = 3
+    result = await leader.ask(prefix="match-", to="@good")
+    leader.node.checkpoint()
+    leader.restart()
+    undo = await leader.ask(prefix=None, to=result.undo)
+    assert (undo.restored, undo.lost) == (3, MATCHES[:2])
+
+
+async def test_preview_of_an_undo_says_that_it_deletes_a_restored_space_with_its_changes(leader):
+    leader.one(ops.DeleteSpaceOp("match-0"))
+    result = await leader.ask(prefix="match-", to="@good", keep_new=True)
+    leader.one(ops.Tx("match-0", [(0, memoryview(b"played on"))]))
+    preview = await leader.ask(prefix=None, to=result.undo, dry_run=True)
+    assert preview.advice.endswith("delete 1 space, including any changes since the rollback.")

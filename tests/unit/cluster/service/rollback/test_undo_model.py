@@ -3,7 +3,7 @@
 Two leaders receive the same saves, deletions, snapshots, restarts and rollbacks at the same times. The *tested* leader
 also runs rollbacks that it then undoes, which the *reference* leader never sees. Two rules must hold:
 
-1. An immediate undo restores every space exactly.
+1. An immediate undo restores every space exactly, even if a save has already repeated some of the damage.
 2. A later rollback gives the same states on both leaders. Its target never lies between a rollback and its undo, and is
    never one of their snapshots.
 
@@ -133,6 +133,15 @@ class TwinHistories:
         arguments |= rng.choice([{}, {}, {"at": moment}, {"since": since}, {"since": since, "until": until}])
         return requests.PostRollbacks(prefix="a", where=f"{part} < 0", **arguments)
 
+    def repeat_damage(self, states_before: dict[str, Any]) -> None:
+        """Saves some values that a rollback has replaced, so that its undo has less or nothing to change."""
+        for name, state in states_of(self.tested).items():
+            before = states_before[name]
+            if state != before:
+                player = self.rng.choice(PLAYERS)
+                state["players"][player] = before["players"][player]
+                self.tested.save(name, self.rng.choice([state, before]), "unrelated")
+
     async def roll_back_and_undo(self) -> None:
         request = self.random_rollback()
         spaces_before = self.tested.spaces()
@@ -141,6 +150,8 @@ class TwinHistories:
         if response.status == 200 and states_of(self.tested) != states_before:
             if self.rng.random() < 0.1:
                 self.restart()
+            if isinstance(request, requests.PostRollbacks) and request.only and self.rng.random() < 0.4:
+                self.repeat_damage(states_before)
             if isinstance(request, requests.PostRollback):
                 undo: Request = requests.PostRollback(space=request.space, to=response.body.left_snapshot)
             else:
