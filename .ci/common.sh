@@ -8,7 +8,7 @@ export PINS=${PINS:-required} # A pinned version that is unavailable must fail t
 # COMMAND:PACKAGE for Debian. A test that needs a missing command is skipped, and reports what is missing.
 GATE_TOOLS=(
   make:make git:git curl:curl gcc:build-essential ip:iproute2 nft:nftables mkfs.ext4:e2fsprogs promtool:prometheus
-  kubectl:kubernetes-client go:golang-go node:nodejs nginx:nginx-light chromium:chromium
+  kubectl:kubernetes-client go:golang-go node:nodejs npm:npm nginx:nginx-light chromium:chromium
 )
 
 have() { command -v "$1" >/dev/null 2>&1; }
@@ -28,6 +28,12 @@ install_tools() {
   apt_install "${packages[@]}" || for package in "${packages[@]}"; do
     apt_install "$package" || echo "could not install $package: tests that need it will be skipped"
   done
+}
+
+# Installs pyright in .venv for the test of the SDK's signatures, which is skipped without it.
+install_pyright() {
+  have npm || { echo "npm is not installed: the test with pyright will be skipped"; return 0; }
+  npm install --silent --no-save --no-package-lock --prefix .venv pyright@1.1.414
 }
 
 run_tests() { .venv/bin/python -m pytest -q -n "${WORKERS:-4}" --durations 20 "$@"; }

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from copy import copy
-from typing import Any, ClassVar, Final, Generic, Protocol, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, Protocol, TypeAlias, TypeVar
 
 import msgspec
 
@@ -28,6 +28,9 @@ from lastgood.memento.mirrors import MirrorBuilder, has_fields
 from lastgood.memento.proving import RoundTripProof, build_proof, prove_round_trip
 from lastgood.memento.schema import FieldRenamer, describe_type, fingerprint, reject_bytes_fields
 from lastgood.names import ensure_list
+
+if TYPE_CHECKING:
+    from lastgood.state_types import TypeExpression
 
 S = TypeVar("S")
 DeferredChecks: TypeAlias = list[Iterator[bool | None]]
@@ -143,7 +146,7 @@ class _TypedCodec(VersionedCodec, Generic[S]):
 
     def __init__(
         self,
-        kind: type[S] | Any,
+        kind: type[S] | TypeExpression,
         *,
         name: str | None = None,
         version: int,
@@ -169,7 +172,7 @@ class _TypedCodec(VersionedCodec, Generic[S]):
             raise ValueError(f"pass the class {type(kind).__name__}, not an instance of it")
         name = name if name is not None else getattr(kind, "__name__", "").lower()
         super().__init__(name, version, reads_from, readable_from)
-        self.kind = kind
+        self.kind: Any = kind
         self._checked = checked
         self._excluded = frozenset(ensure_list(exclude))
         self._mirrors = MirrorBuilder(self._excluded)

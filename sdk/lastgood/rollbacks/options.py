@@ -4,14 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from datetime import datetime, timedelta
-from typing import Generic, TypedDict, TypeVar
+from typing import TypedDict
 
+from lastgood.protocols import SpaceLike
 from lastgood.rollbacks.progress import OnProgress
 
-SpaceT = TypeVar("SpaceT")
 
-
-class PreviewOptions(TypedDict, Generic[SpaceT], total=False):
+class PreviewOptions(TypedDict, total=False):
     to: str | datetime | timedelta | None
     update: int | str | None
     keep_new: bool
@@ -19,13 +18,13 @@ class PreviewOptions(TypedDict, Generic[SpaceT], total=False):
     where: str | None
     only: str | None
     by: str | None
-    names: Iterable[SpaceT | str] | None
+    names: Iterable[SpaceLike] | None
     since: str | datetime | timedelta | None
     until: str | datetime | timedelta | None
     group_size: int | None
     progress: OnProgress | None
 
 
-class RollbackOptions(PreviewOptions[SpaceT], total=False):
+class RollbackOptions(PreviewOptions, total=False):
     reason: str | None
     dry_run: bool

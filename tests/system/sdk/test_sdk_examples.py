@@ -40,6 +40,7 @@ FLAGS = doctest.ELLIPSIS | doctest.NORMALIZE_WHITESPACE
 # Parts of the library that use each other, not for programs.
 NOT_CALLED = {
     "TestCluster": {"start", "stop", "kill"},  # tests/system/embedding/test_embedding.py
+    "Listing": {"asend", "athrow"},  # `async for` and `aclose` call them
     "Space": {"digest_rows", "read_pages", "adopt"},
     "Store": {
         "stream",
