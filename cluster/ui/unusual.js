@@ -6,6 +6,8 @@ import { formatCount, pluralize } from "./format.js";
 import { ErrorMessage, SpaceLinks, WriteButton } from "./components.js";
 import { SelectiveRollbackDialog } from "./rollback-selective.js";
 
+const STEP_FIELDS_MAX = 3;
+
 const Example = ({ space, lvc, before, after }) => html`
   <${SpaceLinks} spaces=${[{ space, back: `lvc:${lvc}` }]} />
     <span class="fields">${before}${before && after && " → "}<b>${after}</b></span>`;
@@ -13,12 +15,15 @@ const Example = ({ space, lvc, before, after }) => html`
 const shellQuote = (text) => `'${text.replaceAll("'", "'\\''")}'`;
 
 /** The same command that `lastgood changed --fields` suggests. */
-function RepairSuggestion({ comparison: { by, before, last, deleted }, prefix }) {
+function RepairSuggestion({ comparison: { by, before, last, deleted, unusual }, prefix }) {
+  const paths = [...new Set(unusual.slice(0, STEP_FIELDS_MAX).map(({ path }) => path))];
+  const stepFields = paths.every((path) => path === path.trim() && !["", "*"].includes(path) && !path.includes(",")) && paths.join(",");
   const name = `fix-${before.slice(0, 19).replace(/[-:]/g, "").replace("T", "-")}`;
   const options = [`--prefix ${shellQuote(prefix)}`, `--since ${before}`, last && `--until ${last}`,
-    deleted === 0 && "--ignore-deleted", "--exact-steps", "--run 'python3 fix.py'", "--dry-run"];
+    deleted === 0 && "--ignore-deleted", "--exact-steps", stepFields && `--step-fields ${shellQuote(stepFields)}`,
+    "--run 'python3 fix.py'", "--dry-run"];
   return html`<p>A repair keeps all valid changes. Write <code>fix.py</code> as <code>lastgood repair --help</code>${" "}
-      describes, and preview it:</p>
+      describes${stepFields && html`, add to <code>--step-fields</code> any other fields that it reads from the steps`}, and preview it:</p>
     <p><code class="command">lastgood repair ${name} ${options.filter(Boolean).join(" ")}</code></p>
     ${deleted > 0 && html`<p class="dim"><code>--ignore-deleted</code> is omitted, because ${by} may have deleted${" "}
       ${pluralize(deleted, "space")} by mistake. The repair lists deleted spaces. Restore them, or add the option if they${" "}

@@ -114,9 +114,11 @@ class GetChangedFields(Question, kw_only=True):
     since: Start of the period (RFC 3339).
     until: End of the period (RFC 3339). Defaults to now.
     changed_by: The program or token to examine. Without it, the period is compared with the time before it.
+    progress_key: A unique text with which `GET /v1/rollbacks/progress` on the same node reports the progress.
     """
 
     prefix: SpacePrefix = ""
     since: Moment
     until: Moment | None = None
     changed_by: Annotated[str, Meta(min_length=1, max_length=256)] | UnsetType = UNSET
+    progress_key: Annotated[str, Meta(min_length=1, max_length=256)] | UnsetType = UNSET

@@ -67,7 +67,7 @@ def match_list_items(new: Sequence[Any], old: Sequence[Any], ignored_field: str 
     another field or by being unchanged, but never by its position. `ignored_field` is the field that the caller is
     examining, whose values may be wrong.
     """
-    if ignored_field.lower() != "id" and (new_ids := _distinct_ids(new)) and (old_ids := _distinct_ids(old)):
+    if ignored_field.lower() != "id" and (new_ids := distinct_ids(new)) and (old_ids := distinct_ids(old)):
         return ItemMatch([*map(old_ids.get, new_ids)], "id", frozenset())  # the usual case, in a fraction of the time
     if not any(isinstance(item, dict) for item in new):
         return None
@@ -82,7 +82,7 @@ def match_list_items(new: Sequence[Any], old: Sequence[Any], ignored_field: str 
     return _complete_with_unchanged(new, old, field, pairing)
 
 
-def _distinct_ids(items: Sequence[Any]) -> dict[str | int, int]:
+def distinct_ids(items: Sequence[Any]) -> dict[str | int, int]:
     """Maps each `id` to its item's index. The result is empty unless every item has a unique string or integer ID."""
     try:
         ids: list[Any] = [*map(dict.get, items, repeat("id"))]
@@ -98,7 +98,7 @@ def identifying_fields(new: Sequence[Any], ignored_field: str = "") -> tuple[str
     This holds for any older list in which each item has a unique value in each of these fields, and for those items on
     which all of the fields agree.
     """
-    if ignored_field.lower() != "id" and _distinct_ids(new):
+    if ignored_field.lower() != "id" and distinct_ids(new):
         return ("id",)
     if not all(isinstance(item, dict) for item in new):
         return ()
@@ -106,7 +106,7 @@ def identifying_fields(new: Sequence[Any], ignored_field: str = "") -> tuple[str
     fields = [name for name in ID_FIELDS if name in field_names and name != ignored_field.lower()][:1]
     if not fields:
         names = sorted(name for name in field_names if isinstance(name, str) and name.lower() != ignored_field.lower())
-        fields = [name for name in names if name == "name" or _is_id(name)]
+        fields = [name for name in names if may_identify(name)]
     return tuple(name for name in fields if len(_index_by_value(_field_values(new, name))) == len(new))
 
 
@@ -270,6 +270,11 @@ def _has_moved(pairing: _Pairing) -> bool:
     return any(old_index not in (index, None) for index, old_index in pairing.items())
 
 
+def may_identify(name: str) -> bool:
+    """Returns whether `identifying_fields` can return a field with this name."""
+    return name == "name" or _is_id(name)
+
+
 def _is_id(name: str) -> bool:
     return name in ID_FIELDS or _ID_LIKE_FIELD.search(name) is not None
 
@@ -302,8 +307,8 @@ def item_names(items: Sequence[Any], field: str) -> list[str | None]:
 
 def item_namer(items: Sequence[Any], field: str) -> Callable[[Any], str | None]:
     """Returns a function that names one of these items as `item_names` does."""
-    distinct_ids = _distinct_ids(items) if field == "id" else None  # a faster path for the usual case
-    values = distinct_ids or [value for value in _field_values(items, field) if value is not None]
+    ids = distinct_ids(items) if field == "id" else None  # a faster path for the usual case
+    values = ids or [value for value in _field_values(items, field) if value is not None]
     occurrences = Counter(map(str, values))
 
     def name_of(item: Any) -> str | None:

@@ -1,4 +1,4 @@
-"""Prints the progress of a long rollback on stderr."""
+"""Prints the progress of a long rollback or of `changed --fields` on stderr."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from typing import Final
 import click
 
 from lastgood import RollbackProgress
+from lastgood_server.tools.cli.remaining_time import RemainingTime
 
 FIRST_LINE_DELAY_S: Final = 3.0
 INTERVAL_S: Final = 5.0
@@ -22,13 +23,15 @@ class ProgressLines:
         self._clock_s = clock_s
         self._due_s = clock_s() + FIRST_LINE_DELAY_S
         self._group = 0
+        self._remaining_time = RemainingTime(clock_s)
 
     def __call__(self, progress: RollbackProgress) -> None:
+        remaining = self._remaining_time.update((progress.group, progress.phase), progress.done, progress.total)
         if progress.group and progress.group != self._group:
             self._group = progress.group
             line = f"group {progress.group} of {progress.groups}"
         elif self._clock_s() >= self._due_s:
-            line = f"  {_describe(progress)}" if progress.group else _describe(progress)
+            line = f"{'  ' if progress.group else ''}{_describe(progress)}{remaining}"
         else:
             return
         self._due_s = self._clock_s() + INTERVAL_S
@@ -38,5 +41,7 @@ class ProgressLines:
 def _describe(progress: RollbackProgress) -> str:
     if progress.phase == "waiting":
         return "waiting for other rollbacks"
+    if progress.phase == "sampling":
+        return f"comparing a sample of the saves: {100 * progress.done // max(1, progress.total)} %"
     versions = f", {progress.versions:,} versions examined" if progress.versions else ""
     return f"{PHASE_LABELS[progress.phase]}: {progress.done:,} of {progress.total:,} spaces{versions}"
