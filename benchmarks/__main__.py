@@ -3,7 +3,7 @@
 very many spaces, `… service` the same on three nodes, `… soak` an hour under load, `… repair` repairs, `… steady`
 rooms that come and go, `… past` reads of old changes, `… backups` backups of many rooms, `… history_copy` the copy
 of an archive to a new member, `… batches` batch saves and listings, `… live_rollback` a rollback of busy rooms,
-`… cluster_save` saves of a whole cluster."""
+`… cluster_save` saves of a whole cluster, `… incident` the repair of 10,000 live rooms."""
 
 from __future__ import annotations
 
@@ -45,6 +45,7 @@ ASKED_FOR = {
     "backups": "benchmarks.cluster.backups",
     "cluster_save": "benchmarks.cluster.saves",
     "repair": "benchmarks.rollbacks.repair",
+    "incident": "benchmarks.rollbacks.incident",
     "transfer": "benchmarks.transfer",
     "hotupdate": "benchmarks.extensions.hotupdate",
     "memento": "benchmarks.states.memento",

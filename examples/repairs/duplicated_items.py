@@ -1,6 +1,7 @@
 """Removes duplicated items from the players who gave them away. Version 1.1 let the giver keep a copy.
 
-lastgood repair copies --prefix room- --since 10:15 --until 10:40 --exact-steps --run 'python duplicated_items.py'
+lastgood repair copies --prefix room- --since 10:15 --until 10:40 --exact-steps \\
+    --step-fields 'players/*/inv' --run 'python duplicated_items.py'
 """
 
 import json

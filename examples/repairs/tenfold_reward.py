@@ -1,6 +1,7 @@
 """Deducts the excess of the tenfold quest rewards that version 1.1 paid, and keeps all later income and spending.
 
-lastgood repair tenfold --prefix room- --since 10:15 --until 10:40 --exact-steps --run 'python tenfold_reward.py'
+lastgood repair tenfold --prefix room- --since 10:15 --until 10:40 --exact-steps \\
+    --step-fields 'players/*/quests' --run 'python tenfold_reward.py'
 """
 
 import gc

@@ -1,6 +1,7 @@
 """Restores the inventories that a cleanup job emptied. Items that players consumed are not restored.
 
-lastgood repair wiped --prefix room- --since 10:15 --until 10:40 --exact-steps --run 'python wiped_items.py'
+lastgood repair wiped --prefix room- --since 10:15 --until 10:40 --exact-steps \\
+    --step-fields 'players/*/inv' --run 'python wiped_items.py'
 """
 
 import json

@@ -1,4 +1,7 @@
-"""The current client repairs states on released nodes. In 0.5.0, the log of a state cannot end at a version."""
+"""The current client repairs states on released nodes. In 0.5.0, the log of a state cannot end at a version.
+
+No released node can reduce the steps to some fields, so the client falls back to whole steps.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,7 @@ def test_repair_with_steps_and_its_undo_work_on_released_nodes(release: str, tmp
         def mend(case):
             return case["now"] | {"seen": [[step["state"]["gold"], step["saves"]] for step in case["steps"]]}
 
-        store.repair("old", mend, names=[room], since="lvc:2", until="lvc:5", steps=True)
+        store.repair("old", mend, names=[room], since="lvc:2", until="lvc:5", steps=True, step_fields="gold")
         assert room.load() == {"gold": 5, "seen": [[3, 1], [4, 2]]}
         store.undo_repair("old")
         assert room.load() == {"gold": 5}

@@ -51,7 +51,7 @@ async def test_example_scripts_repair_five_incidents_under_load(started, tmp_pat
             if await all_suffered.wait() == 0:
                 tasks.create_task(kill_the_leader(game.store))
             words = [name, "--prefix", game.prefix, "--since", since, "--until", until, "--run", incident.command]
-            words += ["--exact-steps"] * incident.steps
+            words += ["--exact-steps", "--step-fields", incident.step_fields] if incident.step_fields else []
             assert (await command(*words))["changed"] == [room.name for room in hit]
             again = await game.store.repair(name, lambda case: case["now"], prefix=game.prefix, since=since)
             assert (again.changed, again.earlier) == ([], len(hit))

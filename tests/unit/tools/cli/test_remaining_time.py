@@ -1,0 +1,21 @@
+"""Progress lines estimate the remaining time of their phase."""
+
+from lastgood import RollbackProgress
+from lastgood_server.tools.cli.rollbacks.rollback_progress import ProgressLines
+
+
+def test_each_phase_has_its_own_estimate(capsys):
+    now_s = 0
+    report = ProgressLines(lambda: now_s)
+    for now_s, progress in [  # noqa: B007 - the clock reads it
+        (1, RollbackProgress("searching", 100, 10_000)),
+        (11, RollbackProgress("searching", 600, 10_000)),
+        (200, RollbackProgress("sampling", 0, 4_000)),
+        (205, RollbackProgress("sampling", 1_000, 4_000)),
+    ]:
+        report(progress)
+    assert capsys.readouterr().err.splitlines() == [
+        "searching: 600 of 10,000 spaces, about 3 min left",
+        "comparing a sample of the saves: 0 %",
+        "comparing a sample of the saves: 25 %, about 15 s left",
+    ]
