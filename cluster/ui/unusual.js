@@ -6,8 +6,6 @@ import { formatCount, pluralize } from "./format.js";
 import { ErrorMessage, SpaceLinks, WriteButton } from "./components.js";
 import { SelectiveRollbackDialog } from "./rollback-selective.js";
 
-const STEP_FIELDS_MAX = 3;
-
 const Example = ({ space, lvc, before, after }) => html`
   <${SpaceLinks} spaces=${[{ space, back: `lvc:${lvc}` }]} />
     <span class="fields">${before}${before && after && " → "}<b>${after}</b></span>`;
@@ -16,8 +14,8 @@ const shellQuote = (text) => `'${text.replaceAll("'", "'\\''")}'`;
 
 /** The same command that `lastgood changed --fields` suggests. */
 function RepairSuggestion({ comparison: { by, before, last, deleted, unusual }, prefix }) {
-  const paths = [...new Set(unusual.slice(0, STEP_FIELDS_MAX).map(({ path }) => path))];
-  const stepFields = paths.every((path) => path === path.trim() && !["", "*"].includes(path) && !path.includes(",")) && paths.join(",");
+  const [{ path }] = unusual;
+  const stepFields = path === path.trim() && path !== "*" && !path.includes(",") && path;
   const name = `fix-${before.slice(0, 19).replace(/[-:]/g, "").replace("T", "-")}`;
   const options = [`--prefix ${shellQuote(prefix)}`, `--since ${before}`, last && `--until ${last}`,
     deleted === 0 && "--ignore-deleted", "--exact-steps", stepFields && `--step-fields ${shellQuote(stepFields)}`,

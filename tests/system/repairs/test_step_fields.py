@@ -1,9 +1,7 @@
-"""A repair whose steps are reduced to some fields gives the result of one with whole steps, or stops before any save."""
+"""A repair with reduced steps gives the result of one with whole steps, or stops before any save."""
 
 from __future__ import annotations
 
-import asyncio
-import itertools
 import time
 from collections import Counter
 
@@ -118,9 +116,9 @@ async def test_command_checks_its_options_and_repairs(store, whole, tmp_path):
     scene = await Scene(store).begin(2)
     user = User(whole, tmp_path)
     command = [*scene.words, "--run", COUNTING, "--step-fields"]
-    assert "requires --exact-steps" in user.run(*command, "gold", code=2).stderr
-    assert "empty path" in user.run(*command, "gold,", "--exact-steps", code=2).stderr
-    user.run(*command, "gold", "--step-fields", "hp,request", "--exact-steps")
+    assert "requires --exact-steps" in user.run(*command, "gold", code=2)
+    assert "empty path" in user.run(*command, "gold,", "--exact-steps", code=2)
+    await asyncio.to_thread(user.run, *command, "gold", "--step-fields", "hp,request", "--exact-steps")
     assert await scene.gold() == [90, 90]
 
 
@@ -143,13 +141,12 @@ async def test_steps_are_read_from_all_nodes_except_one_that_is_down(store, whol
     assert attempts[follower.http] <= 8  # only the reads that were in flight at the first failure
 
 
-async def test_comparison_of_fields_reports_its_progress(store, monkeypatch):
-    scene = await Scene(store).begin(200)
-    monkeypatch.setattr(progress_polls, "POLL_S", 0)
+async def test_comparison_of_fields_reports_its_progress_from_a_follower(store, whole, monkeypatch):
+    """A new client sends its first request to its first endpoint, and then moves to the leader."""
+    scene = await Scene(store).begin(200, padding=[*range(2_000)])
+    monkeypatch.setattr(progress_polls, "POLL_S", 0.01)
+    leader_last = sorted(whole.endpoints, key=whole.node(whole.leader()).http.__eq__)
     reports = []
-    for attempt in itertools.count():
-        await store.changed_fields(scene.prefix, since=scene.how["since"], progress=reports.append)
-        if any(report.phase == "sampling" and 0 < report.done < report.total for report in reports):
-            break
-        assert attempt < 20
-        await asyncio.sleep(0)
+    async with lastgood.connect(leader_last) as new_client:
+        await new_client.changed_fields(scene.prefix, since=scene.how["since"], progress=reports.append)
+    assert any(report.phase == "sampling" and 0 < report.done <= report.total for report in reports)

@@ -3,6 +3,7 @@
 import json
 from datetime import UTC, datetime
 from decimal import Decimal
+from itertools import pairwise
 
 import msgspec
 import pytest
@@ -42,7 +43,7 @@ def logged(states: list, fields: str = "") -> list[tuple[int, bytes | None]]:
     contents = [b"", *map(content_of, states)][::-1]
     steps = [
         SearchStep(0, 0, None, 0, len(older), differing_pages(newer, older, PAGE))
-        for newer, older in zip(contents, contents[1:], strict=False)
+        for newer, older in pairwise(contents)
     ]
     task = sandbox.Trace(contents[0], PAGE, "", steps, 100, strict=False, fields=fields)
     trace = msgspec.msgpack.decode(sandbox.do(task), type=sandbox.TraceResult)

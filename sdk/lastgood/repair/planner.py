@@ -1,0 +1,118 @@
+"""Plans the repair of one space: reads its history within the window, and prepares the call of the user's code.
+
+Raising `Leave` skips the space. run.py defines the terms.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import partial
+
+import msgspec
+
+from lastgood.answers import SpaceInfo
+from lastgood.memento.frame import Memento
+from lastgood.repair.caveats import Caveats
+from lastgood.repair.history import SpaceHistory, read_history
+from lastgood.repair.outcome import Leave, RepairFailed
+from lastgood.repair.phases import ChangePlan, Transform
+from lastgood.repair.protocols import RepairHandle
+from lastgood.repair.responses import restore_types
+from lastgood.repair.saved import SavedState
+from lastgood.repair.schemas import schema_source
+from lastgood.repair.script_runners import ScriptRunner
+from lastgood.repair.spool import Spool
+from lastgood.repair.versions import find_rollback_targets
+from lastgood.repair.window import RepairOptions, RepairWindow, VersionSpan
+from lastgood.states.fields import is_same
+
+
+@dataclass
+class RepairPlanner:
+    window: RepairWindow
+    options: RepairOptions
+    step_fields: str  # comma-separated; empty for whole steps
+    runner: ScriptRunner
+    spool: Spool
+    caveats: Caveats
+
+    @property
+    def _wants_steps(self) -> bool:
+        return self.options.steps or self.options.exact_steps
+
+    async def plan_space(self, space: RepairHandle, info: SpaceInfo) -> ChangePlan | None:
+        """Returns None if the space did not change within the window."""
+        span = await self.window.span(space, info)
+        if self.window.may_miss_predecessors(info):
+            self.caveats.unknown_predecessors.add(space.name)
+        if span.is_approximate:  # this also applies if both moments have led to the same state
+            self.caveats.approximate.add(space.name)
+            if self._wants_steps:
+                self._record_thinning(space.name)
+        if not span.has_changed:
+            return None
+        plan = await self._read_plan(space, info, span, self.step_fields)
+        if self.step_fields:
+            plan.with_whole_steps = partial(self._read_plan, space, info, span, "")
+        return plan
+
+    async def _read_plan(self, space: RepairHandle, info: SpaceInfo, span: VersionSpan, step_fields: str) -> ChangePlan:
+        # The plan must not refer to the span, which contains entire states.
+        check_rollbacks = partial(self._check_rollbacks, span.before.lvc_in_current_space if span.before else 0)
+        await check_rollbacks(space)
+        history = await read_history(
+            space,
+            self.spool,
+            span.before,
+            span.after,
+            span.predecessors,
+            steps=self._wants_steps,
+            step_fields=step_fields,
+        )
+        if history.is_thinned:
+            self._record_thinning(space.name)
+        steps_reach_now = self._wants_steps and self.options.until is None
+        prepare = partial(_prepare_transform, self.runner, history, self.caveats, after_is_now=steps_reach_now)
+        extend_history = partial(self._extend_history, history) if steps_reach_now else None
+        return ChangePlan(prepare, check_rollbacks, info.uid, info.epoch, extend_history)
+
+    async def _check_rollbacks(self, before_lvc: int, space: RepairHandle) -> None:
+        if not self.options.rolled_back_too and await find_rollback_targets(space, before_lvc, self.window.since.time):
+            raise Leave("it was rolled back since, so its damage may be gone (--rolled-back-too repairs it)")
+
+    async def _extend_history(self, history: SpaceHistory, space: RepairHandle, lvc: int, size: int) -> None:
+        await history.read_steps_up_to(space, lvc, size)
+        if history.is_thinned:
+            self._record_thinning(space.name)
+
+    def _record_thinning(self, name: str) -> None:
+        self.caveats.thinned.add(name)
+        if self.options.exact_steps:
+            raise Leave("its history has been thinned, so steps are missing")
+
+
+def _prepare_transform(
+    runner: ScriptRunner, history: SpaceHistory, caveats: Caveats, *, after_is_now: bool
+) -> Transform:
+    """Returns a function that runs the user's code on a current state. The history is decoded once for all calls."""
+    before, after, *deleted_states = history.states()
+
+    async def transform(now: SavedState) -> Memento | None:
+        states = [before, now if after_is_now else after, *deleted_states]
+        input_pieces = partial(history.input_pieces, states, now)
+        try:
+            response = await runner(history.space, input_pieces())
+        except Exception as error:
+            if history.step_fields:
+                error.add_note(f"the steps contained only these fields: {history.step_fields}")
+            raise
+        try:
+            value = restore_types(response, [now, *states], input_pieces)
+        except msgspec.DecodeError as error:
+            raise RepairFailed(f"{history.space}: the response cannot be saved as JSON: {error}") from None
+        if is_same(value, now.value):
+            return None
+        caveats.record_if_across_migration(history.space, now, *states)
+        return schema_source(value, now, before).pack_value(value)
+
+    return transform
