@@ -1,8 +1,11 @@
 """Detects that a save would overwrite the work of another task or thread that uses the same handle.
 
 A handle has one version, which each load and save advances, so the nodes cannot detect this. The handle therefore
-numbers its *events*: its saves, and its loads of a newer version. It remembers the number at which each object was last
-loaded or saved. An object is outdated for a caller if another caller has caused a later event.
+numbers its *events*: its saves of loaded objects, and its loads of a newer version. A loaded object is outdated for a
+caller if another caller has caused an event since it was last loaded or saved, and its save is refused.
+
+The origin of any other object is unknown: it may be a constant, or a copy of the latest state. It is never refused and
+outdates nothing. An overwrite that involves such an object only causes a warning.
 
 Dicts and lists cannot be referenced weakly, and the ID of a freed object is reused, so the objects are kept alive. A
 periodic sweep releases those that the program no longer references, and the oldest ones beyond the limits. The table is
@@ -27,7 +30,8 @@ ENTRY_BYTES: Final = 256  # added to the size of each object
 _SHARED_TYPES: Final = frozenset({type(None), bool, int, float, str, bytes, tuple, frozenset})
 
 Caller: TypeAlias = "weakref.ref[Any]"  # a task or a thread; unlike an ID, the reference is never reused
-_Entry: TypeAlias = "tuple[object, HandleHistory, int, int]"  # the object, its handle, its event number and its size
+# The object, its handle, its event number (None unless it was loaded), its size and its version number.
+_Entry: TypeAlias = "tuple[object, HandleHistory, int | None, int, int]"
 
 
 def current_caller() -> Caller:
@@ -67,20 +71,61 @@ recent_objects: Final = _RecentObjects()
 class HandleHistory:
     """Records which callers have loaded and saved which objects through one handle."""
 
-    __slots__ = ("_event_number", "_last_caller", "_last_event_by_others")
+    __slots__ = ("_event_number", "_informed_callers", "_last_caller", "_last_event_by_others", "_version_number")
 
     def __init__(self) -> None:
         self._last_caller: Caller | None = None
         self._event_number = 0
         self._last_event_by_others = 0  # the number of the last event that `_last_caller` did not cause
+        self._version_number = 0  # counts all saves, and the loads of a newer version
+        self._informed_callers = weakref.WeakSet[object]()  # those that have loaded or saved the latest version
 
-    def record(self, value: object, size_bytes: int, event_caller: Caller | None) -> None:
-        """Records a load or save of `value`, whose encoding has `size_bytes`. `event_caller` is None for no event."""
-        if event_caller is not None:
-            if event_caller is not self._last_caller:
-                self._last_caller = event_caller
-                self._last_event_by_others = self._event_number
-            self._event_number += 1
+    def record_load(self, value: object, size_bytes: int, caller: Caller, *, is_newer: bool, is_default: bool) -> None:
+        """A default does not count as a loaded object, because it may be a constant of the program."""
+        if is_newer:
+            self._record_event(caller)
+            self._record_version()
+        self._remember(value, size_bytes, caller, is_loaded=not is_default)
+
+    def record_save(self, value: object, size_bytes: int, caller: Caller) -> None:
+        is_loaded = self._event_number_of(value) is not None
+        if is_loaded:
+            self._record_event(caller)
+        self._record_version()
+        self._remember(value, size_bytes, caller, is_loaded=is_loaded)
+
+    def is_outdated(self, value: object, caller: Caller) -> bool:
+        """Returns whether saving `value` would certainly discard what another caller has saved or loaded since."""
+        event_number = self._event_number_of(value)
+        last_event_by_others = self._last_event_by_others if caller is self._last_caller else self._event_number
+        return event_number is not None and event_number < last_event_by_others
+
+    def is_latest(self, value: object) -> bool:
+        """Returns whether `value` was loaded or saved as the handle's latest version."""
+        entry = recent_objects.entries.get(id(value))
+        return entry is not None and entry[1] is self and entry[4] == self._version_number
+
+    def may_overwrite(self, value: object, caller: Caller) -> bool:
+        """Returns whether the latest version is that of another caller, and `value` is not known to be based on it."""
+        return self._version_number > 0 and not self.is_latest(value) and caller() not in self._informed_callers
+
+    def _event_number_of(self, value: object) -> int | None:
+        entry = recent_objects.entries.get(id(value))
+        return entry[2] if entry is not None and entry[1] is self else None
+
+    def _record_event(self, caller: Caller) -> None:
+        if caller is not self._last_caller:
+            self._last_caller = caller
+            self._last_event_by_others = self._event_number
+        self._event_number += 1
+
+    def _record_version(self) -> None:
+        self._version_number += 1
+        self._informed_callers.clear()
+
+    def _remember(self, value: object, size_bytes: int, caller: Caller, *, is_loaded: bool) -> None:
+        if (task_or_thread := caller()) is not None:
+            self._informed_callers.add(task_or_thread)
         if type(value) in _SHARED_TYPES:
             return
         table = recent_objects
@@ -88,14 +133,5 @@ class HandleHistory:
         table.entries.pop(key, None)
         if table.bytes_until_sweep < 0:
             table.sweep()
-        table.entries[key] = value, self, self._event_number, size_bytes
+        table.entries[key] = value, self, self._event_number if is_loaded else None, size_bytes, self._version_number
         table.bytes_until_sweep -= size_bytes + ENTRY_BYTES
-
-    def is_outdated(self, value: object, caller: Caller) -> bool:
-        """Returns whether saving `value` would discard what another caller has saved or loaded since."""
-        entry = recent_objects.entries.get(id(value))
-        if entry is None:
-            return False
-        _, history, event_number, _ = entry
-        last_event_by_others = self._last_event_by_others if caller is self._last_caller else self._event_number
-        return history is self and event_number < last_event_by_others

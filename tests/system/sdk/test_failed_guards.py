@@ -227,14 +227,18 @@ async def test_call_that_outlives_its_failed_block_is_refused(store, new_scene, 
     assert await store.put(scene.name, BAD)
 
 
-@pytest.mark.parametrize("write", WRITES.values(), ids=WRITES)
-async def test_task_that_outlives_its_failed_block_cannot_write(store, new_scene, write):
+@pytest.mark.parametrize("name", [name for name in WRITES if name != "Store.space existing"])
+async def test_task_that_outlives_its_failed_block_cannot_write(store, new_scene, name):
+    """Its own load permits only `save`, for which the load of another task is not enough."""
+    write = WRITES[name]
     scene = await new_scene(*write.__code__.co_names)
     before = await scene.states()
     block_ended = asyncio.Event()
 
     async def write_later():
         await block_ended.wait()
+        if name != "Space.save":
+            await scene.room.load()
         await write(scene)
 
     with pytest.raises(ZeroDivisionError):
@@ -244,7 +248,7 @@ async def test_task_that_outlives_its_failed_block_cannot_write(store, new_scene
             raise ZeroDivisionError
     await scene.room.load()  # the handle can now write again
     block_ended.set()
-    with pytest.raises((lastgood.StaleEpoch, lastgood.ImportFailed), match="its tasks can no longer write"):
+    with pytest.raises((lastgood.StaleEpoch, lastgood.ImportFailed), match="this task was started in that block"):
         await writing
     assert await scene.states() == before
 

@@ -9,6 +9,7 @@ from dataclasses import replace
 import pytest
 
 import lastgood
+from lastgood import once
 from tests.unit.sdk.fake_cluster import FakeCluster
 from tests.unit.sdk.fake_node import FakeNode
 
@@ -25,6 +26,11 @@ QUICK = lastgood.Timing(
 )
 # For a sole node in another thread. With QUICK a read fails if that thread stands still for 0.4 s.
 PATIENT = replace(QUICK, timeout_s=30.0, unreachable_s=10.0, connect_s=5.0, heartbeat_s=10.0, stall_s=10.0)
+
+
+@pytest.fixture(autouse=True)
+def forget_logged_warnings() -> None:
+    once.seen_keys.clear()
 
 
 @pytest.fixture

@@ -31,18 +31,20 @@ async def in_another_task(call: Callable[[], Awaitable[Any]]) -> Any:
     return await asyncio.create_task(run())
 
 
-@pytest.mark.parametrize("is_saved", [True, False], ids=["stored", "default"])
+async def set_coins(room: lastgood.Space, coins: int) -> None:
+    state = await room.load()
+    state["coins"] = coins
+    await room.save(state)
+
+
 @pytest.mark.parametrize("motto", ["", "x" * 50_000], ids=["small", "large"])
 @pytest.mark.parametrize("kind", [None, Guild])
-async def test_one_of_ten_concurrent_requests_saves(
-    room: lastgood.Space, kind: Any, motto: str, is_saved: bool
-) -> None:
-    if is_saved:
-        await room.save(Guild(0, motto))
+async def test_one_of_ten_concurrent_requests_saves(room: lastgood.Space, kind: Any, motto: str) -> None:
+    await room.save(Guild(0, motto))
     all_loaded = asyncio.Barrier(10)
 
     async def donate() -> None:
-        state = await room.load(kind, default=(kind or dict)(coins=0, motto=motto))
+        state = await room.load(kind)
         await all_loaded.wait()
         (vars(state) if kind else state)["coins"] += 1
         await room.save(state)
@@ -77,7 +79,8 @@ def test_threads_that_retry_lose_no_update(url: str) -> None:
 @pytest.mark.parametrize("writer", ["another handle", "change", "rollback"])
 async def test_load_by_another_task_does_not_validate_an_outdated_object(room: lastgood.Space, writer: str) -> None:
     await room.save({"coins": 7})
-    state = {"coins": -1}
+    state = await room.load()
+    state["coins"] = -1
     await room.save(state)
     other = await room.store.space(room.name)
     if writer == "another handle":
@@ -94,8 +97,9 @@ async def test_load_by_another_task_does_not_validate_an_outdated_object(room: l
 
 
 async def test_own_later_save_does_not_hide_that_of_another_task(room: lastgood.Space) -> None:
-    state = await room.load(default={"coins": 0})
-    await in_another_task(lambda: room.save({"coins": 1}))
+    await room.save({"coins": 0})
+    state = await room.load()
+    await in_another_task(lambda: set_coins(room, 1))
     await room.save({"coins": 2})
     with pytest.raises(lastgood.Conflict):
         await room.save(state)
@@ -137,10 +141,11 @@ async def test_readers_and_savers_of_the_same_object_do_not_conflict(room: lastg
 
 
 async def test_refused_save_outdates_nothing(room: lastgood.Space, cluster: Any) -> None:
-    state = await room.load(default={"coins": 0})
+    await room.save({"coins": 0})
+    state, other = await room.load(), await room.load()
     cluster.refuse = ["storage_full"]
     with pytest.raises(lastgood.StorageFull):
-        await in_another_task(lambda: room.save({"coins": 1}))
+        await in_another_task(lambda: room.save(other))
     await room.save(state)
     assert await room.load() == {"coins": 0}
 
@@ -158,6 +163,58 @@ async def test_new_objects_and_shared_constants_never_conflict(room: lastgood.Sp
     assert await room.load() == 1
 
 
+async def test_constants_can_be_saved_repeatedly_even_if_one_was_a_default(room: lastgood.Space) -> None:
+    opened, closed = {"coins": 1}, {"coins": 0}
+    await room.load(default=opened)
+    for constant in (opened, closed, opened, closed, opened):
+        await in_another_task(lambda constant=constant: room.save(constant))
+        assert await room.load() == constant
+        await in_another_task(lambda: set_coins(room, 5))
+
+
+async def test_saved_copy_does_not_outdate_its_original(room: lastgood.Space) -> None:
+    await room.save({"coins": 0})
+    game = await room.load()
+    await room.save(dict(game))
+    game["coins"] = 1
+    await in_another_task(lambda: room.save(game))
+    assert await room.load() == {"coins": 1}
+
+
+@pytest.mark.parametrize("is_stored", [True, False], ids=["copy", "default"])
+@pytest.mark.parametrize("is_concurrent", [True, False])
+async def test_other_objects_warn_once_if_they_overwrite_a_save(
+    room: lastgood.Space, caplog: pytest.LogCaptureFixture, is_concurrent: bool, is_stored: bool
+) -> None:
+    if is_stored:
+        await room.save(Guild(0))
+    all_loaded = asyncio.Barrier(5 if is_concurrent else 1)
+
+    async def donate() -> None:
+        guild = await room.load(Guild, default=Guild(0))
+        await all_loaded.wait()
+        guild.coins += 1
+        await room.save(dataclasses.replace(guild) if is_stored else guild)
+
+    if is_concurrent:
+        await asyncio.gather(*(donate() for _ in range(5)))
+    else:
+        for _ in range(5):
+            await in_another_task(donate)
+    assert (await room.load(Guild)).coins == (1 if is_concurrent else 5)
+    assert ["has overwritten" in message for message in caplog.messages] == [True] * is_concurrent
+
+
+async def test_tasks_that_save_one_new_object_cause_no_warning(
+    room: lastgood.Space, caplog: pytest.LogCaptureFixture
+) -> None:
+    state = {"coins": 0}
+    for _ in range(3):
+        state["coins"] += 1
+        await in_another_task(lambda: room.save(state))
+    assert (await room.load(), caplog.messages) == ({"coins": 3}, [])
+
+
 async def test_dropped_objects_are_released(room: lastgood.Space) -> None:
     shared_handles.recent_objects.entries.clear()
     shared_handles.recent_objects.sweep()
@@ -165,7 +222,7 @@ async def test_dropped_objects_are_released(room: lastgood.Space) -> None:
     kept = await room.load(Guild)
     dropped = [weakref.ref(await room.load(Guild)) for _ in range(20)]
     assert sum(reference() is not None for reference in dropped) == 1
-    await in_another_task(lambda: room.save(Guild(1)))
+    await in_another_task(lambda: set_coins(room, 1))
     with pytest.raises(lastgood.Conflict):
         await room.save(kept)
 
@@ -181,7 +238,7 @@ def test_oldest_objects_are_forgotten_at_the_limits(
     history = shared_handles.HandleHistory()
     states = [{} for _ in range(2 * remembered_max)]
     for state in states:
-        history.record(state, size_bytes, shared_handles.current_caller())
+        history.record_load(state, size_bytes, shared_handles.current_caller(), is_newer=True, is_default=False)
         assert len(table.entries) <= remembered_max
     other_caller = weakref.ref(Guild)
     assert history.is_outdated(states[-2], other_caller) and not history.is_outdated(states[0], other_caller)
