@@ -24,6 +24,7 @@ from lastgood.changing.rebuilding import field_names
 from lastgood.memento.defaults import COLLECTION_TYPES
 from lastgood.memento.frame import Unsavable
 from lastgood.memento.mirrors import is_model
+from lastgood.once import is_first_time
 
 _log: Final = logging.getLogger("lastgood.change")
 _NOT_LOADED: Final[Path] = (MISSING,)  # the loaded path of a new object that replaces nothing
@@ -43,7 +44,7 @@ class _Member(NamedTuple):
 def inherit_fields(origins: Origins, saved_values: list[tuple[Path, Any]]) -> bool:
     """Adds the origins of copies to `origins`, and returns whether there were any.
 
-    `saved_values` lists the objects and containers of all changed states, with their paths. Logs a warning if a new
+    `saved_values` lists the objects and containers of all changed states, with their paths. Warns once if a new
     object displaces undeclared fields. Raises Unsavable instead if its class is frozen, because replacing such an
     object is the only way to modify it.
     """
@@ -67,14 +68,15 @@ def inherit_fields(origins: Origins, saved_values: list[tuple[Path, Any]]) -> bo
                 "this frozen object is replaced; nothing was saved. Declare the field, or use an untyped change",
                 path=location,
             )
-    if lost := displaced or matcher.find_moved_copies(added):
-        _log.warning(
-            "change() drops the undeclared field %r of %s, because a new object replaces it (objects affected: %d). "
-            "To keep the field, modify the object in place",
-            next(iter(lost[0].undeclared)),
-            path_text(lost[0].path),
-            len(lost),
-        )
+    for origin in displaced or matcher.find_moved_copies(added):
+        for name in origin.undeclared:
+            if is_first_time("dropped field", origin.node.cls, name):
+                _log.warning(
+                    "change() drops the undeclared field %r of %s, because a new object replaces it. To keep the "
+                    "field, modify the object in place",
+                    name,
+                    path_text(origin.path),
+                )
     return matcher.has_copies
 
 

@@ -25,7 +25,7 @@ from lastgood.memento.plain import pack_plain
 
 @dataclasses.dataclass
 class Rebuilder:
-    """Converts one state for one encoding. The state must have been packed before, which rejects cycles."""
+    """Converts one state for one encoding. A state with a cycle raises RecursionError."""
 
     origins: Origins  # what was recorded about each object when it was loaded
     encoding: Kind
@@ -95,6 +95,11 @@ class Rebuilder:
         origin = self.origins.objects.get(id(instance))
         if origin is None:
             return rebuilt_fields
+        fits_encoding = origin.encoding in (self.encoding, Kind.JSON) or self.encoding is Kind.PLAIN
+        for name, form in origin.stored_forms.items() if fits_encoding else ():
+            if name in rebuilt_fields and rebuilt_fields[name] != origin.stored[name] and form.is_unchanged(instance):
+                rebuilt_fields[name] = origin.stored[name]
+                self.differs_from_class = True
         omitted_defaults = origin.unstored_defaults.items() if self.omits_defaults else ()
         for name, default in omitted_defaults:
             if fields.get(name, default) == default:

@@ -23,7 +23,7 @@ from lastgood.memento.comparison import DEPTH_MAX
 from lastgood.memento.defaults import DefaultsFiller
 from lastgood.memento.frame import DamagedMemento, Incompatible, Kind, Memento, Unsavable
 from lastgood.memento.mirrors import has_fields, is_model
-from lastgood.memento.models import load_model
+from lastgood.memento.model_validation import load_model
 from lastgood.memento.plain import NO_SCHEMA, pack_plain, unpack_plain
 from lastgood.memento.protobuf import ProtobufCodec
 from lastgood.memento.structs import Codec, DeferredChecks, StructCodec, encode_payload
@@ -98,7 +98,9 @@ def unpack_anything(memento: Memento, kind: Any = None) -> Any:
         if kind is None:
             return GENERIC_DECODERS[memento.kind](memento.payload)
         value = GENERIC_DECODERS[memento.kind](memento.payload, type=kind, dec_hook=load_model)
-        _defaults_of(kind).fill(value)  # no codec does this when an object in a dict or list is saved again
+        defaults = _defaults_of(kind)
+        defaults.complete_pydantic_dataclasses(value)
+        defaults.fill(value)  # no codec does this when an object in a dict or list is saved again
         return value
     except msgspec.ValidationError as error:
         raise Incompatible(f"{error}: the state was saved as {memento.schema!r} version {memento.version}") from error

@@ -9,11 +9,14 @@ A `step` is the path suffix that leads to a child, such as `.name` or `[]`.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from itertools import chain
 from typing import Any, Final
 
 import msgspec
 from msgspec import inspect
+
+from lastgood.memento.pydantic_dataclasses import fill_field_defaults, is_pydantic_dataclass, warn_if_invalid
 
 COLLECTION_TYPES: Final = (list, tuple, set, frozenset)
 OBJECT_NODES: Final = (inspect.StructType, inspect.DataclassType, inspect.TypedDictType)
@@ -39,13 +42,16 @@ class DefaultsFiller:
     def __init__(self, root: inspect.Type) -> None:
         self._root = root
         self._relevant_type_ids: set[int] = set()
-        """The types that are, or contain, a dataclass with defaults."""
+        """The types that are, or contain, a dataclass with defaults or a pydantic dataclass."""
+        self._has_pydantic_dataclasses = False
         parent_ids: dict[int, list[int]] = {id(root): []}
         pending_nodes = [root]
         ids_to_mark = []
         while pending_nodes:
             node = pending_nodes.pop()
-            if _class_level_defaults(node):
+            is_pydantic = is_pydantic_dataclass(_class_of(node))
+            self._has_pydantic_dataclasses |= is_pydantic
+            if is_pydantic or _class_level_defaults(node):
                 ids_to_mark.append(id(node))
             for _, child in child_types(node):
                 if id(child) not in parent_ids:
@@ -59,22 +65,43 @@ class DefaultsFiller:
     def fill(self, state: Any) -> bool:
         """Gives each object the defaults that it lacks, and returns whether any did. `state` must have no cycles."""
         has_filled = False
-        pending = [(self._root, [state])] if self._relevant_type_ids else []
-        while pending:
-            node, column = pending.pop()
-            if isinstance(node, inspect.DataclassType | inspect.StructType):
-                cls = getattr(node.cls, "__origin__", node.cls)
-                column = [value for value in column if isinstance(value, cls)]
+        for node, column in self._columns(state):
             for name in _class_level_defaults(node):
                 for instance in [value for value in column if name not in value.__dict__]:
                     instance.__dict__[name] = getattr(instance, name)
                     has_filled = True
+        return has_filled
+
+    def complete_pydantic_dataclasses(self, loaded_state: Any) -> None:
+        """Gives the pydantic dataclasses their missing defaults, and warns of invalid ones."""
+        if not self._has_pydantic_dataclasses:
+            return
+        columns = [(_class_of(node), column) for node, column in self._columns(loaded_state)]
+        for cls, column in reversed(columns):  # the validation of an object needs the defaults of its children
+            if is_pydantic_dataclass(cls):
+                fill_field_defaults(cls, column)
+                warn_if_invalid(cls, column)
+
+    def _columns(self, state: Any) -> Iterator[tuple[inspect.Type, list[Any]]]:
+        """Yields the values of each relevant type, parents first."""
+        pending = [(self._root, [state])] if self._relevant_type_ids else []
+        while pending:
+            node, column = pending.pop()
+            if isinstance(node, inspect.DataclassType | inspect.StructType):
+                cls = _class_of(node)
+                column = [value for value in column if isinstance(value, cls)]
             if not column:
                 continue
+            yield node, column
             for step, child in child_types(node):
                 if id(child) in self._relevant_type_ids:
                     pending.append((child, _child_values(node, step, column)))
-        return has_filled
+
+
+def _class_of(node: inspect.Type) -> Any:
+    """Returns the class of a node without its type arguments, or None."""
+    cls = getattr(node, "cls", None)
+    return getattr(cls, "__origin__", cls)
 
 
 def _class_level_defaults(node: inspect.Type) -> list[str]:

@@ -16,7 +16,7 @@ import threading
 import types
 from collections.abc import Callable, Iterator
 from datetime import datetime, time
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -176,8 +176,21 @@ def _is_encodable(text: str) -> bool:
     return True
 
 
-def find_difference(saved_root: Any, loaded_root: Any, name: str, *, is_exact: bool = True) -> tuple[str, str] | None:
-    """Returns the path and a description of the first difference between a saved and a loaded state, if any.
+class Difference(NamedTuple):
+    path: str
+    description: str
+    saved: Any
+    loaded: Any
+
+
+def find_difference(saved_root: Any, loaded_root: Any, name: str) -> tuple[str, str] | None:
+    """Returns the path and a description of the first difference between a saved and a loaded state, if any."""
+    difference = next(find_differences(saved_root, loaded_root, name, is_exact=True), None)
+    return None if difference is None else (difference.path, difference.description)
+
+
+def find_differences(saved_root: Any, loaded_root: Any, name: str, *, is_exact: bool) -> Iterator[Difference]:
+    """Yields all differences. The private attributes and excluded fields of a model do not count.
 
     Unless `is_exact` is set, equal values may differ in type, as an enum and its string do.
     """
@@ -188,7 +201,8 @@ def find_difference(saved_root: Any, loaded_root: Any, name: str, *, is_exact: b
             continue
         description = _describe_difference(saved, loaded)
         if description is not None:
-            return path, description
+            yield Difference(path, description, saved, loaded)
+            continue
         if isinstance(saved, dict | set | frozenset):
             loaded_keys = {key: key for key in loaded}  # equal keys, which may still differ in type
             step = "[{!r}] (the key)" if isinstance(saved, dict) else "{{}}"

@@ -9,11 +9,13 @@ import dataclasses
 import types
 import typing
 from collections.abc import Callable, Collection
+from functools import partial
 from typing import Any, Final, Union
 
 import msgspec
 
 from lastgood.memento.frame import Unsavable
+from lastgood.memento.pydantic_dataclasses import default_of, is_field_info
 
 Converter = Callable[[Any], Any]
 SEQUENCES: Final = (list, tuple, set, frozenset)
@@ -153,6 +155,9 @@ def fields_of(cls: Any) -> list[_Field]:
     for field in dataclasses.fields(cls):
         default = no_default if field.default is dataclasses.MISSING else field.default
         factory = no_default if field.default_factory is dataclasses.MISSING else field.default_factory
+        is_optional_field_info = is_field_info(default) and not default.is_required()
+        if is_optional_field_info and not getattr(default, "default_factory_takes_validated_data", False):
+            default, factory = no_default, partial(default_of, default, {})
         has_default = default is not no_default or factory is not no_default
         fields.append(_Field(field.name, field.name, field.init, has_default, default, factory))
     return fields

@@ -1,4 +1,4 @@
-"""Saves and loads pydantic models as plain values. Pydantic is imported only by a program that has models.
+"""Describes pydantic models, and converts them to plain values. Only a program that has models imports pydantic.
 
 A model is stored as a map of the names that its validation reads. A *node* is msgspec's description of a type, which
 `change` needs to pair each loaded object with its stored fields.
@@ -11,7 +11,8 @@ import sys
 import types
 import typing
 from collections import deque
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import suppress
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
@@ -21,47 +22,19 @@ from uuid import UUID
 
 from msgspec import NODEFAULT, inspect
 
-from lastgood.memento.diagnostics import find_difference
-from lastgood.memento.frame import Unsavable
 from lastgood.memento.mirrors import fields_of, is_model
 
-_PLAIN_TYPES: Final = frozenset(
+PLAIN_TYPES: Final = frozenset(
     {types.NoneType, bool, int, float, complex, str, bytes, bytearray, Decimal, UUID, datetime, date, time, timedelta}
 )
 _COLLECTION_TYPES: Final = (list, tuple, set, frozenset, deque)
 _ALIAS_DEPTH_MAX: Final = 4  # a type alias may contain itself
 
 
-def load_model(cls: Any, data: Any) -> Any:
-    """The `dec_hook` for msgspec. Strict validation would reject the stored form of an enum or a tuple."""
-    return cls.model_validate(data, strict=False) if is_model(cls) else data
-
-
-def dump_model(model: Any) -> Any:
-    """Returns a model as plain values. Raises Unsavable if it would be loaded differently, and TypeError."""
-    cls = type(model)
-    if not is_model(cls):
-        raise TypeError(f"{cls.__qualname__} cannot be serialized")
-    data = to_plain(model)
-    try:
-        loaded = load_model(cls, to_plain(data))  # a validator may modify its input
-    except ValueError as error:
-        raise Unsavable(f"this {cls.__name__} could not be loaded again: {error}") from error
-    check_same_state(model, loaded, cls.__name__)
-    return data
-
-
-def check_same_state(saved: Any, loaded: Any, name: str) -> None:
-    """Raises Unsavable with the path of a difference. Private attributes and excluded fields do not count."""
-    if (difference := find_difference(saved, loaded, name, is_exact=False)) is not None:
-        path, message = difference
-        raise Unsavable(f"{path}: {message}", path=path)
-
-
 def to_plain(value: Any) -> Any:
     """Returns a copy of a value within a model. Types that plain values lack, such as URLs, get their JSON form."""
     cls = type(value)
-    if cls in _PLAIN_TYPES:
+    if cls in PLAIN_TYPES:
         return value
     if isinstance(value, Enum):
         return to_plain(value.value)
@@ -95,12 +68,23 @@ def saved_form(model: Any) -> Any:
     if cls.__pydantic_root_model__ or not isinstance(fields, dict):
         return fields
     fields |= nested_fields
-    names = _accepted_names(cls)
+    names = accepted_names(cls)
     return {names[name][0]: fields.pop(name) for name in names if name in fields} | fields
 
 
+def leaves(value: Any) -> Iterator[Any]:
+    """Yields the keys and values within nested containers, without looking into objects."""
+    if isinstance(value, Mapping):
+        value = [*value, *value.values()]
+    if isinstance(value, _COLLECTION_TYPES):
+        for item in value:
+            yield from leaves(item)
+    else:
+        yield value
+
+
 def _holds_objects(value: Any) -> bool:
-    if type(value) in _PLAIN_TYPES:
+    if type(value) in PLAIN_TYPES:
         return False
     if isinstance(value, _COLLECTION_TYPES):
         return any(map(_holds_objects, value))
@@ -108,7 +92,7 @@ def _holds_objects(value: Any) -> bool:
 
 
 @lru_cache(maxsize=256)
-def _accepted_names(cls: Any) -> dict[str, list[str]]:
+def accepted_names(cls: Any) -> dict[str, list[str]]:
     """Returns the names from which validation reads each field. A new state gets the first one."""
     config = cls.model_config
     accepts_field_names = config.get("populate_by_name") or config.get("validate_by_name")
@@ -123,7 +107,34 @@ def _accepted_names(cls: Any) -> dict[str, list[str]]:
 @lru_cache(maxsize=256)
 def alternative_names(cls: Any) -> dict[str, str]:
     """Maps the other names under which the fields of a model may be stored to those in its node."""
-    return {other: first for first, *others in _accepted_names(cls).values() for other in others}
+    return {other: first for first, *others in accepted_names(cls).values() for other in others}
+
+
+@lru_cache(maxsize=256)
+def models_within(declared_type: Any) -> list[Any]:
+    """Returns the model classes that a type is or contains, at any depth."""
+    visited: dict[int, Any] = {}
+    pending = [declared_type]
+    while pending:
+        hint = pending.pop()
+        if id(hint) in visited:
+            continue
+        visited[id(hint)] = hint
+        pending += typing.get_args(hint)
+        if not isinstance(hint, type):
+            pending.append(getattr(hint, "__value__", None))  # a type alias
+        elif is_model(hint):
+            pending += [field.annotation for field in typing.cast(Any, hint).model_fields.values()]
+        elif dataclasses.is_dataclass(hint) or hasattr(hint, "__required_keys__"):
+            with suppress(NameError):
+                pending += typing.get_type_hints(hint).values()
+    return [hint for hint in visited.values() if isinstance(hint, type) and is_model(hint)]
+
+
+@lru_cache(maxsize=256)
+def has_alternative_names(cls: Any) -> bool:
+    """Returns whether a model, or one within it, reads a field from several names."""
+    return any(map(alternative_names, models_within(cls)))
 
 
 @lru_cache(maxsize=256)
@@ -146,7 +157,7 @@ def class_node(cls: Any) -> inspect.Type | None:
     if is_model(cls):
         if cls.__pydantic_root_model__:
             return _describe(cls.model_fields["root"].annotation)
-        names = _accepted_names(cls)
+        names = accepted_names(cls)
         fields = [
             _model_field(name, names[name][0], field) for name, field in cls.model_fields.items() if not field.exclude
         ]
@@ -192,7 +203,7 @@ def _describe(annotation: Any, alias_depth: int = 0) -> inspect.Type:
         return inspect.TupleType(nodes)
     if nodes and issubclass(cls, Collection):
         return inspect.ListType(nodes[0])
-    is_known = cls in _PLAIN_TYPES or cls in (Any, dict, *_COLLECTION_TYPES)
+    is_known = cls in PLAIN_TYPES or cls in (Any, dict, *_COLLECTION_TYPES)
     if issubclass(cls, Enum):
         return inspect.EnumType(cls)
     return inspect.type_info(cls) if is_known else inspect.CustomType(cls)

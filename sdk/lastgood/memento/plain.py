@@ -24,7 +24,7 @@ from lastgood.memento.comparison import DEPTH_MAX
 from lastgood.memento.diagnostics import INT_MAX, INT_MIN
 from lastgood.memento.frame import FINGERPRINT_BYTES, Kind, Memento
 from lastgood.memento.mirrors import has_fields, is_model
-from lastgood.memento.models import dump_model
+from lastgood.memento.model_validation import dump_model
 from lastgood.memento.proving import VALUES_PER_STEP, split_into_columns
 from lastgood.memento.structs import DEFERRED_CHECK_BYTES_MIN, DeferredChecks, explain_encoding_errors
 

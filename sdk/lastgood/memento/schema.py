@@ -5,6 +5,7 @@ A `node` is msgspec's description of a type (`msgspec.inspect`). Schemas identif
 
 from __future__ import annotations
 
+import logging
 import threading
 import typing
 from collections.abc import Iterator, Mapping
@@ -19,7 +20,9 @@ from lastgood.memento.frame import (
     FINGERPRINT_BYTES,
     Unsavable,
 )
+from lastgood.once import is_first_time
 
+_log: Final = logging.getLogger("lastgood.load")
 _POSITIONAL_ERROR: Final = (
     "is saved by position, so a field that is added or moved would be misread: use a dataclass or Struct"
 )
@@ -145,6 +148,20 @@ def _canonical_form(node: inspect.Type, ancestor_ids: list[int]) -> Any:
         ancestor_ids.pop()
 
 
+def report_two_names(cls: type, used_name: str, ignored_name: str) -> None:
+    """Warns once that a loaded state has different values under two names of one field."""
+    if is_first_time("two names", cls, ignored_name):
+        _log.warning(
+            "a stored %s has different values in %r and %r, which are two names of one field, so the value of %r is "
+            "ignored. If two versions of the program write this state, they lose each other's changes: rename the "
+            "attribute, and never the stored name",
+            cls.__name__,
+            used_name,
+            ignored_name,
+            ignored_name,
+        )
+
+
 class FieldRenamer:
     """Renames fields of older mementos: `{"Player.hp": ("health",)}` reads `health` as `hp`."""
 
@@ -211,4 +228,6 @@ class FieldRenamer:
         for old_name, new_name in new_names.items():
             if old_name in value:
                 fields.setdefault(new_name, value[old_name])  # if both names are stored, the new one takes precedence
+                if new_name in value and value[new_name] != value[old_name]:
+                    report_two_names(node.cls, new_name, old_name)
         return {key: self._rename_within(types[key], child) if key in types else child for key, child in fields.items()}

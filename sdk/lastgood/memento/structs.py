@@ -258,6 +258,7 @@ class _TypedCodec(VersionedCodec, Generic[S]):
             ) from error
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
             raise DamagedMemento(f"{self.name}: the payload can't be read: {error}") from error
+        self._defaults.complete_pydantic_dataclasses(saved_state)
         from_mirror = self._mirror.from_mirror
         state: S = saved_state if from_mirror is None else from_mirror(saved_state)
         return state
