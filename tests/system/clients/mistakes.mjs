@@ -78,6 +78,36 @@ const scenarios = {
     await report(() => client.put(name, { gold: 30 }));
   },
 
+  async autosave() {
+    const room = await client.room(name);
+    let resume, task;
+    await room.guard('v2', 600, async () => {
+      await room.load();
+      await room.save({ gold: -1 });
+      task = new Promise((resolve) => { resume = resolve; }).then(async () => {
+        await report(() => room.save({ gold: -1 }));
+        const { gold } = await room.load();
+        await report(() => room.save({ gold: gold + 1 }));
+        await report(() => room.change(earn));
+        await report(() => room.delete());
+        await client.put(name, { gold: -1 }).catch((error) => console.log(error.message.includes('started in a failed guard')));
+      });
+      throw new Error('failed');
+    }).catch(() => {});
+    await room.load();
+    resume();
+    await task;
+    await report(async () => (await client.get(name)).gold);
+  },
+
+  async collections() {
+    process.on('warning', ({ message }) => console.log(message.split(' is saved')[0]));
+    const serializable = Object.assign(new Set([1]), { toJSON: () => [1] });
+    const teams = [{ tags: new Set([1]) }, { tags: new Set([2]) }];
+    const state = { empty: new Map(), serializable, teams, players: new Map([['ann', 1]]) };
+    for (let round = 0; round < 2; round++) await client.put(name, state);
+  },
+
   async 'outliving-task'() {
     const room = await client.room(name);
     for (const fails of [true, false]) {

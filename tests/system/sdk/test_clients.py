@@ -841,3 +841,17 @@ def test_block_cannot_write_after_its_guard_has_rolled_back(scenario_command, ro
 @scenarios_of(JAVASCRIPT)
 def test_task_that_outlives_its_block_can_write_only_if_the_guard_succeeded(scenario_command):
     assert run_scenario(scenario_command("outliving-task")) == (["rolled back", "true"], 0)
+
+
+@pytest.mark.slow
+@scenarios_of(JAVASCRIPT)
+def test_task_of_a_failed_guard_can_only_save_after_a_load(scenario_command):
+    lines, _ = run_scenario(scenario_command("autosave"))
+    assert lines == ["rolled back", "ok", "rolled back", "rolled back", "true", "11"]
+
+
+@pytest.mark.slow
+@scenarios_of(JAVASCRIPT)
+def test_map_or_set_with_entries_warns_once_for_each_path(scenario_command):
+    lines, _ = run_scenario(scenario_command("collections"))
+    assert lines == ['the Set at "teams/*/tags"', 'the Map at "players"']
