@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -45,7 +46,8 @@ def read_existing_marker(disk: Disk, directory: str) -> SaveMarker | None:
 def make_private(disk: Disk, directory: str) -> None:
     """Creates the directory if necessary. Only its owner may read it, because keys may hold secrets."""
     disk.makedirs(directory)
-    os.chmod(directory, 0o700)
+    with suppress(PermissionError):  # The root of a volume can belong to another user. The files are private.
+        os.chmod(directory, 0o700)
 
 
 def open_save(config: NodeConfig, system: System, directory: str, pool: Pool, post: Post) -> NodeStorage:

@@ -13,7 +13,7 @@ from lastgood_server.cluster.config import NodeConfig, split_address
 from lastgood_server.cluster.consensus.member_addresses import MemberAddressResolver
 from lastgood_server.cluster.saving.errors import ClusterUnavailable, SaveFailed
 from lastgood_server.cluster.saving.link import QueryLink, Refused
-from lastgood_server.cluster.saving.messages import GetSource, SaveQuery, Source, encode_query
+from lastgood_server.cluster.saving.messages import GetSource, ReportCompletion, SaveQuery, Source, encode_query
 from lastgood_server.cluster.storage.save_marker import ArchiveLimits
 from lastgood_server.cluster.threads import in_thread
 from lastgood_server.cluster.transfer.frames import InvalidTransferData
@@ -72,6 +72,19 @@ class SourceMembers:
         while True:
             await asyncio.sleep(REFRESH_INTERVAL_S)
             await self._refresh()
+
+    async def report_completion(self) -> bool:
+        """Reports the complete save to all members that respond. Returns whether any has recorded it."""
+        # A member of release 0.9.0 does not know the query.
+        members = [member for member, source in self._sources.items() if source.newest_entry is not None]
+        return any(await asyncio.gather(*map(self._report_completion_to, members)))
+
+    async def _report_completion_to(self, member: str) -> bool:
+        query = ReportCompletion()
+        try:
+            return bool(history.decode(query, await self._request(member, query)))
+        except (Refused, InvalidTransferData, OSError):
+            return False
 
     def describe_problems(self) -> str:
         """Describes each member that has not responded, or is not in contact with a quorum."""

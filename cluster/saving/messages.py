@@ -1,6 +1,7 @@
 """The queries that a save sends to a bulk port. This module owns their format (format.md, "History messages").
 
-They are the history queries of cluster/archive/messages.py, and `GetSource`. Responses use the same encoding.
+They are the history queries of cluster/archive/messages.py, `GetSource` and `ReportCompletion`. Responses use the same
+encoding.
 """
 
 from __future__ import annotations
@@ -12,9 +13,10 @@ import msgspec
 from lastgood_server.cluster.archive import messages as history
 from lastgood_server.cluster.storage.save_marker import ArchiveLimits
 from lastgood_server.node.log.members import Configuration
+from lastgood_server.node.tables.log_clock import Stamp
 
 
-class Source(msgspec.Struct, frozen=True, kw_only=True):
+class Source(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Describes a member and its cluster.
 
     `read_index` includes every write that was acknowledged before the query. It is 0 if no quorum has confirmed that.
@@ -27,6 +29,7 @@ class Source(msgspec.Struct, frozen=True, kw_only=True):
     configuration: Configuration
     archive: ArchiveLimits
     has_complete_history: bool
+    newest_entry: Stamp | None = None  # at most at `read_index`; None from release 0.9.0
 
 
 class GetSource(history.BaseQuery):
@@ -35,7 +38,13 @@ class GetSource(history.BaseQuery):
     response = Source
 
 
-SaveQuery: TypeAlias = GetSource | history.Query
+class ReportCompletion(history.BaseQuery):
+    """Reports a complete and verified cluster save. The response says whether the member has recorded it."""
+
+    response = bool
+
+
+SaveQuery: TypeAlias = GetSource | ReportCompletion | history.Query
 
 _DECODER: Final = msgspec.msgpack.Decoder(SaveQuery)
 

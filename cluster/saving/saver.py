@@ -11,6 +11,7 @@ import posixpath
 from collections.abc import Callable, Coroutine
 from contextlib import ExitStack
 from functools import partial
+from pathlib import Path
 from typing import Any, Final, Literal, NamedTuple
 
 from msgspec.structs import replace
@@ -19,16 +20,23 @@ from lastgood_server.cluster.config import NodeConfig
 from lastgood_server.cluster.consensus.core import restart_log_at
 from lastgood_server.cluster.consensus.seams import Base
 from lastgood_server.cluster.saving import directory as save_directory
+from lastgood_server.cluster.saving.continuity import Continuity, compare_states
 from lastgood_server.cluster.saving.errors import ClusterUnavailable, SaveFailed
+from lastgood_server.cluster.saving.hard_links import unshare_files
 from lastgood_server.cluster.saving.history import HistoryCopy
 from lastgood_server.cluster.saving.members import SourceMembers
 from lastgood_server.cluster.saving.messages import Source
 from lastgood_server.cluster.security.tls import NodeTls
 from lastgood_server.cluster.storage.node_storage import NodeStorage
-from lastgood_server.cluster.storage.save_marker import SaveMarker, write_marker
+from lastgood_server.cluster.storage.save_marker import (
+    SaveMarker,
+    has_refused_cluster,
+    set_refused_cluster,
+    write_marker,
+)
 from lastgood_server.cluster.system import System
 from lastgood_server.cluster.threads import Pool, in_thread
-from lastgood_server.cluster.transfer.fetcher import Fetcher
+from lastgood_server.cluster.transfer.fetcher import Fetcher, StateRejected
 from lastgood_server.cluster.transfer.frames import SAVE_PURPOSE
 from lastgood_server.cluster.transfer.host import PROGRESS_DIRECTORY
 from lastgood_server.cluster.transfer.loop_calls import LoopCalls
@@ -37,6 +45,8 @@ from lastgood_server.cluster.transfer.registry import TransferRegistry
 from lastgood_server.cluster.transfer.settings import TransferContext, TransferSettings
 from lastgood_server.node.checkpoint.verify import VerifyReport
 from lastgood_server.node.log.levels import CLUSTER_RESTORE
+from lastgood_server.node.state.image import FrozenState
+from lastgood_server.node.tables.log_clock import format_wall_time
 
 HASH_THREADS: Final = 2
 FIRST_CONTACT_TIMEOUT_S: Final = 10.0  # short, because a failure is probably a mistake in the configuration
@@ -64,6 +74,7 @@ class SaveResult(NamedTuple):
     state_received_bytes: int
     history_received_bytes: int
     lost_gaps: int  # ranges of history that no member has
+    recorded: bool  # whether a member has recorded the save, for its status and metrics
 
 
 class Saver:
@@ -122,12 +133,12 @@ class Saver:
             cleanup.callback(watching.cancel)
 
             space_count, lost_gaps = await self._copy(source, marker, pool)
-            watching.cancel()
             self._on_progress(SaveProgress("verification"))
             verify = partial(save_directory.verify_save, system.disk, directory, self._show_verification)
             report = await in_thread(pool.submit, self._loop.call_soon_threadsafe, verify)
             index = report.checkpoint_index
             write_marker(system.disk, directory, replace(marker, completed_index=index, completed_ms=system.wall_ms()))
+            is_recorded = await self._members.report_completion()
         return SaveResult(
             log_index=index,
             spaces=space_count,
@@ -137,6 +148,7 @@ class Saver:
             state_received_bytes=self._transfers.counters.received_bytes,
             history_received_bytes=self._members.copied_bytes,
             lost_gaps=lost_gaps,
+            recorded=is_recorded,
         )
 
     def _require_supported_level(self, source: Source) -> None:
@@ -152,20 +164,23 @@ class Saver:
             )
 
     def _claim_directory(self, source: Source) -> SaveMarker:
-        """Writes the marker into the locked directory, unless that holds the save of another cluster."""
+        """Prepares the locked directory for writing, unless it holds the save of another cluster.
+
+        Returns the marker for this run. That of an earlier save stays in place until the run has completed.
+        """
         disk = self._system.disk
         limits = self._members.archive_limits
         marker = save_directory.read_existing_marker(disk, self._directory)
-        if marker is None:
-            marker = SaveMarker(cluster_key=source.cluster_key or "", archive=limits)
-        elif marker.cluster_key != source.cluster_key:
+        if marker is not None and marker.cluster_key != source.cluster_key:
             raise SaveFailed(
                 f"{self._directory} holds the save of another cluster; choose a new directory. A restored or recovered "
                 "cluster also counts as another one"
             )
-        marker = replace(marker, archive=limits)
-        write_marker(disk, self._directory, marker)
-        return marker
+        unshare_files(disk, Path(self._directory))
+        if marker is None:
+            marker = SaveMarker(cluster_key=source.cluster_key or "", archive=limits)
+            write_marker(disk, self._directory, marker)
+        return replace(marker, archive=limits)
 
     async def _copy(self, source: Source, marker: SaveMarker, pool: Pool) -> tuple[int, int]:
         """Copies the state and then the history. Returns the numbers of existing spaces and of lost gaps."""
@@ -175,11 +190,8 @@ class Saver:
             storage = save_directory.open_save(self._config, system, self._directory, pool, post)
             cleanup.callback(storage.close)
             saved_index = storage.machine.applied_index
-            if saved_index > source.read_index:
-                raise SaveFailed(
-                    f"the save in {self._directory} is at log entry {saved_index}, but the cluster is only at "
-                    f"{source.read_index}, so it has lost writes that the save has; choose a new directory"
-                )
+            if saved_index >= source.read_index and not self._is_up_to_date(storage, source):
+                raise self._refuse_cluster(storage)
             fetcher = self._make_fetcher(storage, pool)
             history = None
             if marker.archive.capacity_bytes:
@@ -197,7 +209,12 @@ class Saver:
                 if history is not None:
                     await history.prepare_for_new_state()
                 target = Base(source.read_index, term=0, prev_index=0, prev_term=0, digest=b"")
-                await self._supervise(fetcher.fetch(target, preferred_peer=""), partial(self._state_progress, fetcher))
+                fetch = fetcher.fetch(target, preferred_peer="")
+                try:
+                    await self._supervise(fetch, partial(self._state_progress, fetcher))
+                except StateRejected:
+                    raise self._refuse_cluster(storage) from None
+            set_refused_cluster(system.disk, self._directory, is_refused=False)
             if (base := storage.stored.base) is not None and storage.journal.last_index < base.index:
                 restart_log_at(storage.journal, base)
                 storage.journal.sync_now()
@@ -207,6 +224,36 @@ class Saver:
                 return space_count, 0
             await self._supervise(history.run(), partial(self._history_progress, history))
             return space_count, history.status().lost_gaps
+
+    def _is_up_to_date(self, storage: NodeStorage, source: Source) -> bool:
+        """Returns whether the cluster's newest entry is the saved one."""
+        machine = storage.machine
+        newest_index, _ = source.newest_entry or (0, 0)
+        if newest_index == source.read_index:
+            return source.newest_entry == machine.registry.clock.newest_row
+        # The member runs release 0.9.0, or has not applied that entry, so only the index is known.
+        is_same_index = machine.applied_index == source.read_index
+        return is_same_index and not has_refused_cluster(self._system.disk, self._directory)
+
+    def _accepts_state(self, saved: FrozenState, received: FrozenState) -> bool:
+        """Only a proof overrides an earlier refusal. Otherwise a timer would succeed once the evidence has expired."""
+        if not saved.meta.applied_index:
+            return True
+        continuity = compare_states(saved, received)
+        if continuity is Continuity.PLAUSIBLE:
+            return not has_refused_cluster(self._system.disk, self._directory)
+        return continuity is Continuity.PROVEN
+
+    def _refuse_cluster(self, storage: NodeStorage) -> SaveFailed:
+        """Remembers that the cluster does not continue the save, and returns the error."""
+        set_refused_cluster(self._system.disk, self._directory, is_refused=True)
+        machine = storage.machine
+        return SaveFailed(
+            f"the cluster has lost writes that the cluster save in {self._directory} has (up to log entry "
+            f"{machine.applied_index} of {format_wall_time(machine.registry.clock.newest_ms)}), as happens after a "
+            "return to older disks. The saved data is unchanged. Keep it, and choose a new directory. To read the "
+            "lost writes, use `lastgood cluster restore --copy`"
+        )
 
     def _make_fetcher(self, storage: NodeStorage, pool: Pool) -> Fetcher:
         system = self._system
@@ -228,6 +275,7 @@ class Saver:
             context=self._context,
             new_id=lambda: system.rng.randbytes(8).hex(),
             build=system.build,
+            accepts_state=self._accepts_state,
         )
 
     async def _supervise(self, step: Coroutine[Any, Any, object], read_progress: Callable[[], SaveProgress]) -> None:

@@ -16,9 +16,11 @@ from lastgood_server.cluster.archive import messages as history
 from lastgood_server.cluster.archive.archivist import Archivist
 from lastgood_server.cluster.archive.peers import HISTORY_TIMEOUT_S
 from lastgood_server.cluster.consensus.replica import Replica
-from lastgood_server.cluster.saving.messages import GetSource, Source, decode_query
+from lastgood_server.cluster.saving.messages import GetSource, ReportCompletion, Source, decode_query
+from lastgood_server.cluster.storage.last_cluster_save import LastClusterSave
 from lastgood_server.cluster.storage.save_marker import ArchiveLimits
-from lastgood_server.cluster.threads import await_callback
+from lastgood_server.cluster.system import System
+from lastgood_server.cluster.threads import await_callback, in_thread
 from lastgood_server.cluster.transfer.frames import InvalidTransferData, RefusedBody
 from lastgood_server.node.machine import StateMachine
 
@@ -39,14 +41,19 @@ class SaveServer:
         archivist: Archivist | None,
         dispatch: Dispatch,
         history_status: Callable[[], HistoryStatus],
+        last_save: LastClusterSave,
         machine: StateMachine,
         replica: Replica,
+        system: System,
     ) -> None:
         self._archivist = archivist
         self._dispatch = dispatch
         self._history_status = history_status
         self._machine = machine
         self._replica = replica
+        self._last_save = last_save
+        self._system = system
+        self._record_lock = asyncio.Lock()
         self._loop = asyncio.get_running_loop()
 
     def respond(self, node_id: str, body: bytes) -> bytes | RefusedBody:
@@ -68,8 +75,14 @@ class SaveServer:
             query = decode_query(body)
         except msgspec.DecodeError as error:
             raise InvalidTransferData(f"invalid query: {error}") from None
+        if isinstance(query, ReportCompletion):
+            return history.encode(await self._record_completion())
         if isinstance(query, GetSource):
             read_index = await self._read_index()
+            newest_entry = self._machine.registry.clock.newest_row
+            if read_index and newest_entry is not None:
+                newest_index, _ = newest_entry
+                read_index = max(read_index, newest_index)
             archivist = self._archivist
             source = Source(
                 cluster_key=self._machine.registry.cluster_key,
@@ -79,11 +92,23 @@ class SaveServer:
                 configuration=configuration,
                 archive=archivist.configured_limits if archivist is not None and archivist.is_enabled else NO_ARCHIVE,
                 has_complete_history=self._history_status().state == "complete",
+                newest_entry=newest_entry,
             )
             return history.encode(source)
         request = history.ReadHistory(version=history.VERSION, query=query)
         answer: Answer = await await_callback(partial(self._dispatch, history.OPERATION, request))
         return answer.body if isinstance(answer.body, bytes) else UNAVAILABLE
+
+    async def _record_completion(self) -> bool:
+        """Uses this node's clock, so that a client cannot silence the alert with a time in the future."""
+        spawn = partial(self._system.threads.spawn, name="record-save")
+        record = partial(self._last_save.record, self._system.wall_ms())
+        try:
+            async with self._record_lock:
+                await in_thread(spawn, self._loop.call_soon_threadsafe, record)
+        except OSError:
+            return False
+        return True
 
     async def _read_index(self) -> int:
         """Returns 0 if no quorum confirms an index soon."""

@@ -16,6 +16,7 @@ from lastgood_server.cluster.identity import WrongFolder
 from lastgood_server.wal.disk import Disk, install_file
 
 MARKER_FILE: Final = "cluster-save"
+DIVERGED_FILE: Final = "cluster-diverged"  # an empty file that remembers a refusal
 
 
 class ArchiveLimits(msgspec.Struct, frozen=True):
@@ -53,6 +54,22 @@ def read_marker(disk: Disk, directory: str) -> SaveMarker | None:
     """Returns None if the directory is not a save. Raises Corrupt."""
     path = posixpath.join(directory, MARKER_FILE)
     return checksummed_json.read(disk, path, SaveMarker, "a save marker of version 1")
+
+
+def has_refused_cluster(disk: Disk, directory: str) -> bool:
+    """Returns whether a run has found that the cluster does not continue the saved state."""
+    return disk.exists(posixpath.join(directory, DIVERGED_FILE))
+
+
+def set_refused_cluster(disk: Disk, directory: str, *, is_refused: bool) -> None:
+    if is_refused == has_refused_cluster(disk, directory):
+        return
+    path = posixpath.join(directory, DIVERGED_FILE)
+    if is_refused:
+        disk.open(path, create=True).close()
+    else:
+        disk.unlink(path)
+    disk.fsync_dir(directory)
 
 
 def write_marker(disk: Disk, directory: str, marker: SaveMarker) -> None:

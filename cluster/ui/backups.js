@@ -1,4 +1,4 @@
-// The Backups view: the last complete runs that were reported to this node, and unfinished backups and restores.
+// The Backups view: the last cluster save, the last backups that were reported to this node, and unfinished transfers.
 import { html } from "./html.js";
 import { clock } from "./store.js";
 import { consoleUrl, otherNodes } from "./cluster.js";
@@ -9,10 +9,18 @@ import { TransferTable, useTransfers } from "./transfers.js";
 const OVERDUE_MS = 26 * 3_600_000;  // matches the alert LastgoodBackupTooOld in deploy/prometheus
 const BACKUP_PURPOSES = ["backup", "restore"];
 
+const LateBadge = ({ at }) => clock.now() - Date.parse(at) > OVERDUE_MS && html`<span class="badge bad">late</span>`;
+
+const ClusterSave = ({ at }) => html`<h2 class="past">Cluster saves</h2>
+  ${at
+    ? html`<p>The last cluster save was completed at <${Moment} at=${at} /> <${LateBadge} at=${at} /></p>`
+    : html`<p>No cluster save has been recorded.</p>`}
+  <p class="dim"><code>lastgood cluster save DIR</code> copies the whole cluster, with its snapshots and history.</p>`;
+
 const BackupRun = ({ prefix, at }) => html`<tr>
   <th scope="row">${prefix ? html`<code>${prefix}…</code>` : "all spaces"}</th>
   <td><${Moment} at=${at} /></td>
-  <td>${clock.now() - Date.parse(at) > OVERDUE_MS && html`<span class="badge bad">late</span>`}</td>
+  <td><${LateBadge} at=${at} /></td>
 </tr>`;
 
 export function Backups({ cluster }) {
@@ -21,6 +29,8 @@ export function Backups({ cluster }) {
   const unfinishedTransfers = useTransfers().value?.filter(isUnfinished) ?? [];
   const peers = otherNodes(cluster);
   return html`<h1>Backups</h1>
+    ${cluster && html`<${ClusterSave} at=${cluster.last_cluster_save} />`}
+    <h2 class="past">Backups of spaces</h2>
     <${Loading} value=${value} problem=${problem} />
     ${value?.backups.length > 0 && html`<div class="wide"><table>
       <thead><tr><th>Spaces</th><th>Last complete backup</th><th></th></tr></thead>

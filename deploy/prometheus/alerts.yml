@@ -227,20 +227,34 @@ groups:
           description: >-
             Pages are repaired automatically from other nodes. Run lastgood verify to check for remaining corruption,
             and replace the disk. See docs/troubleshooting.md#files-are-damaged
-      # The threshold is one day plus two hours for the run. A run may be reported to any node, which forgets it on
-      # restart. Clusters younger than the threshold are exempt. Repeated runs for a prefix are tracked separately, so
-      # that a working schedule cannot hide a failing one. Raise the threshold if backups run less often than daily.
+      # The threshold is one day plus two hours for the run. Raise it if runs are less frequent than daily. The four
+      # conditions keep a working schedule from hiding a failing one:
+      # 1. There has been neither a backup nor a cluster save. Clusters younger than the threshold are exempt.
+      # 2. Backups have stopped. A run may be reported to any node, which forgets it on restart.
+      # 3. Repeated backups of a prefix have stopped.
+      # 4. Cluster saves have stopped. The nodes remember the last one across restarts.
       - alert: LastgoodBackupTooOld
         expr: >-
           (time() - max by (job) (max_over_time(lastgood_backup_finished_seconds[26h])) > 26 * 3600
-          and max by (job) (lastgood_ready offset 26h))
+          and max by (job) (lastgood_ready offset 26h)
+          unless max by (job) (max_over_time(lastgood_cluster_save_finished_seconds[26h])) > 0)
+          or
+          (time() - max by (job) (max_over_time(lastgood_backup_finished_seconds[26h])) > 26 * 3600
+          and max by (job) (max_over_time(lastgood_backup_finished_seconds[14d:30m])) > 0)
           or
           (time() - max by (job, prefix) (max_over_time(lastgood_backup_finished_seconds[14d:30m])) > 26 * 3600
           and max by (job, prefix) (max_over_time(lastgood_backup_finished_seconds[14d:30m]))
           > min by (job, prefix) (min_over_time((lastgood_backup_finished_seconds > 0)[14d:30m])))
+          or
+          label_replace(
+          time() - (max by (job) (max_over_time(lastgood_cluster_save_finished_seconds[26h])) > 0) > 26 * 3600,
+          "kind", "cluster save", "", "")
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.job }} has had no complete backup of all spaces{{ with $labels.prefix }} {{ . }}*{{ end }} for 26 hours"
+          summary: >-
+            {{ $labels.job }} has had no complete
+            {{ or $labels.kind "backup of all spaces" }}{{ with $labels.prefix }} {{ . }}*{{ end }} for 26 hours
           description: >-
-            Run lastgood backup run manually to see why it fails, and check its schedule. See docs/backup.md#run
+            Run lastgood backup run or lastgood cluster save manually to see why it fails, and check its schedule.
+            See docs/backup.md#run and docs/cluster-saves.md#monitor

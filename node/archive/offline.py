@@ -33,7 +33,7 @@ def verify_archive(directory: Path) -> tuple[int, list[Corrupt]]:
     for path in filter(Path.exists, (directory / CHANGES_FILE, directory / SAMPLES_FILE)):
         nbytes += path.stat().st_size
         try:
-            with _read_only(path) as connection:
+            with open_read_only(path) as connection:
                 faults = [*islice(_check_file(path.name, connection), REPORTED_FAULTS_MAX)]
         except (sqlite3.Error, UnicodeDecodeError) as error:
             primary_code = getattr(error, "sqlite_errorcode", sqlite3.SQLITE_CORRUPT) & PRIMARY_CODE_MASK
@@ -45,21 +45,18 @@ def verify_archive(directory: Path) -> tuple[int, list[Corrupt]]:
 
 
 @contextmanager
-def _read_only(path: Path) -> Iterator[sqlite3.Connection]:
-    """Opens a file without modifying it.
+def open_read_only(path: Path) -> Iterator[sqlite3.Connection]:
+    """Opens a file without writing to it or to its directory. The caller must hold the directory's lock.
 
-    After a crash, the newest commits are in the write-ahead log. SQLite needs a temporary index file to read that.
+    After a crash, the newest commits are in the write-ahead log. In exclusive mode, SQLite keeps the index of that log
+    in memory instead of a file. The VFS `unix-none` omits the file lock, which would need write access.
     """
     path = path.resolve()
-    index_path = Path(f"{path}-shm")
     has_log = Path(f"{path}-wal").exists() and path.stat().st_size > 0
-    had_index = index_path.exists()
-    try:
-        with closing(sqlite3.connect(f"{path.as_uri()}?mode=ro&immutable={int(not has_log)}", uri=True)) as connection:
-            yield connection
-    finally:
-        if has_log and not had_index:
-            index_path.unlink(missing_ok=True)
+    uri = f"{path.as_uri()}?mode=ro&vfs=unix-none&immutable={int(not has_log)}"
+    with closing(sqlite3.connect(uri, uri=True)) as connection:
+        connection.execute("PRAGMA locking_mode=EXCLUSIVE")
+        yield connection
 
 
 def _check_file(name: str, connection: sqlite3.Connection) -> Iterator[str]:

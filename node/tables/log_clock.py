@@ -116,6 +116,16 @@ class LogClock:
         """The time of the newest entry, even if that was applied before the state was loaded; 0 if it is unknown."""
         return self.wall_ms or (self._wall_times[-1] if self._wall_times else 0)
 
+    @property
+    def newest_row(self) -> Stamp | None:
+        """The index and time of the newest entry, which are the same on all nodes that have applied it."""
+        return (self._indexes[-1], self._wall_times[-1]) if self._indexes else None
+
+    def row_up_to(self, index: int) -> Stamp | None:
+        """Returns the newest row that does not follow the entry `index`, or None if it has been evicted."""
+        row = bisect_right(self._indexes, index) - 1
+        return (self._indexes[row], self._wall_times[row]) if row >= 0 else None
+
     def elapsed_ms(self, wall_ms: int) -> int:
         """Returns the time from the newest entry to `wall_ms`, but at least 0.
 

@@ -52,6 +52,15 @@ def restore(directory: Path, cluster: LocalCluster) -> None:
     cluster.wait_ready(node_ids=["n1"], timeout_s=PATIENCE_S)
 
 
+def return_to_image(cluster: LocalCluster, image: Path) -> None:
+    """Restarts a single-node cluster on an earlier copy of its data directory."""
+    cluster.stop()
+    shutil.rmtree(cluster.node("n1").data)
+    shutil.copytree(image, cluster.node("n1").data)
+    cluster.start()
+    cluster.wait_ready(timeout_s=PATIENCE_S)
+
+
 class World:
     """A large state whose undo log is too short for any history, and the versions that the archive has sampled."""
 

@@ -46,6 +46,7 @@ HEALTHY = {
     "lastgood_audits_undecided_total": OFF,
     "lastgood_tls_certificate_expires_seconds": f"{30 * 86400}+0xN",
     "lastgood_backup_finished_seconds": OFF,
+    "lastgood_cluster_save_finished_seconds": OFF,
 }
 INCOMPLETE, RECEIVED = "lastgood_history_incomplete", "lastgood_history_received_bytes_total"
 NODES = ("n1", "n2", "n3")
@@ -127,7 +128,18 @@ HOURLY = " ".join(f"{hour * 3600}+0x11" for hour in range(60))
 ROOMS = 'lastgood_backup_finished_seconds{prefix="room-"}'
 TWO = {"n1": {"lastgood_backup_finished_seconds": "0+0x11 3600+0x287 90000+0xN", ROOMS: HOURLY}}
 ONCE = {"n1": {"lastgood_backup_finished_seconds": HOURLY, ROOMS: "7200+0xN"}}
+SAVED, BACKUP = "lastgood_cluster_save_finished_seconds", "lastgood_backup_finished_seconds"
+STOPPED = "0+0x11 3600+0x11 7200+0xN"
 LONG_CASES = {
+    "only cluster saves": ({"n1": {SAVED: HOURLY}}, 30 * 60, ""),
+    "both kinds": ({"n1": {SAVED: HOURLY, BACKUP: HOURLY}}, 30 * 60, ""),
+    "cluster saves stop": ({"n1": {SAVED: STOPPED}}, 29 * 60, "BackupTooOld"),
+    "cluster saves stop, backups continue": ({"n1": {SAVED: STOPPED, BACKUP: HOURLY}}, 29 * 60, "BackupTooOld"),
+    "backups stop and the node restarts, cluster saves continue": (
+        {"n1": {SAVED: HOURLY}} | BACKED_UP,
+        40 * 60,
+        "BackupTooOld",
+    ),
     "new cluster": ({}, 25 * 60, ""),
     "no backup": ({}, 27 * 60, "BackupTooOld"),
     "backup": (BACKED_UP, 27 * 60, ""),

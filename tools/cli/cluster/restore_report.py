@@ -84,7 +84,7 @@ class RestoreReport:
         return self.default_archive_bytes < bytes_min
 
     def _history_warnings(self) -> list[str]:
-        warnings = []
+        warnings = self.save.mixture_warnings()
         limits = self.save.marker.archive
         if missing_history := self.state.missing_history:
             spaces = format_count(len(missing_history), "space")

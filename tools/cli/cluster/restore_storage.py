@@ -22,6 +22,7 @@ from lastgood.api.fleet import is_fleet_map
 from lastgood.api.operation import FLEET_MAP
 from lastgood_server.cluster import identity as identities
 from lastgood_server.cluster.identity import Identity
+from lastgood_server.cluster.saving.mixture import find_newer_archive_files
 from lastgood_server.cluster.storage.directory_lock import LOCK_NAME, DirectoryLock
 from lastgood_server.cluster.storage.save_marker import MARKER_FILE, SaveMarker, is_save, read_marker
 from lastgood_server.cluster.system import System
@@ -35,7 +36,14 @@ from lastgood_server.node.checkpoint.recovery import (
     UNDO_DIRECTORY,
     read_header,
 )
-from lastgood_server.node.checkpoint.rows import OPTIONAL_TABLES, STATE, TABLES, decode, verify_and_strip_checksum
+from lastgood_server.node.checkpoint.rows import (
+    OPTIONAL_TABLES,
+    STATE,
+    TABLES,
+    CheckpointHeader,
+    decode,
+    verify_and_strip_checksum,
+)
 from lastgood_server.node.checkpoint.store import CheckpointStore
 from lastgood_server.node.log.commands import Configure, RestoreClusterOp
 from lastgood_server.node.log.levels import CLUSTER_RESTORE, THIS_BUILD, require_level
@@ -61,6 +69,11 @@ DATA_FILE_PATTERNS: Final = (
     *(f"{name}{suffix}" for name in (CHANGES_FILE, SAMPLES_FILE) for suffix in ("", "-wal")),
 )
 
+OMITTED_HISTORY: Final = {
+    CHANGES_FILE: "the changes of all spaces, except the newest ones, which the undo log has",
+    SAMPLES_FILE: "the sampled past states of large spaces",
+}
+
 
 class UnusableSave(Exception):
     """The directory cannot be restored. The message says why."""
@@ -75,6 +88,15 @@ class Save:
     identity: Identity
     files: dict[Path, int]
     is_fleet_member: bool
+    newer_archive_files: list[str]  # come from a later run than the state, and are not among `files`
+
+    def mixture_warnings(self) -> list[str]:
+        """Describes the history that a restore omits because the directory mixes the files of two runs."""
+        return [
+            f"{name} is newer than the saved state, because the cluster save was copied during a run. A restore omits "
+            f"that file, and thus {OMITTED_HISTORY[name]}. To keep this history, restore another copy"
+            for name in self.newer_archive_files
+        ]
 
 
 @dataclass(frozen=True)
@@ -140,11 +162,13 @@ def _inspect_save(directory: Path) -> Save:
     with closing(
         CheckpointStore(checkpoint_directory, TABLES, readonly=True, optional_tables=OPTIONAL_TABLES)
     ) as store:
-        _check_checkpoint(store, marker)
-        return Save(directory, marker, identity, files, _has_fleet_map(store))
+        header = _check_checkpoint(store, marker)
+        newer_names = find_newer_archive_files(directory, store, header)
+        files = {path: nbytes for path, nbytes in files.items() if path.name.removesuffix("-wal") not in newer_names}
+        return Save(directory, marker, identity, files, _has_fleet_map(store), newer_names)
 
 
-def _check_checkpoint(store: CheckpointStore, marker: SaveMarker) -> None:
+def _check_checkpoint(store: CheckpointStore, marker: SaveMarker) -> CheckpointHeader:
     header = read_header(store)
     if header is None or header.index < marker.completed_index:
         actual = "no checkpoint" if header is None else f"index {header.index}"
@@ -153,6 +177,7 @@ def _check_checkpoint(store: CheckpointStore, marker: SaveMarker) -> None:
     require_level(required_build, THIS_BUILD)
     if required_build.level < CLUSTER_RESTORE:
         raise UnusableSave(f"the save has feature level {required_build.level}, but a restore needs {CLUSTER_RESTORE}")
+    return header
 
 
 def _has_fleet_map(store: CheckpointStore) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -38,10 +39,11 @@ from lastgood_server.wal.checks import FailStop
 PHASE_TEXTS: Final = {"state": "copying the state", "history": "copying history", "verification": "verifying"}
 MEMORY_CHECK_INTERVAL_S: Final = 0.1
 RESUME_ADVICE: Final = "Run the command again to resume"
+NON_LOCAL_DESTINATION: Final = re.compile(r"-$|s3:|[\w@.+-]+:/")  # stdout, a bucket, a URL, or host:/path
 
 
 @click.command(epilog="\b\nExample:\n  lastgood cluster save /srv/save --config /etc/lastgood/node.toml")
-@click.argument("directory", metavar="DIR", type=click.Path(file_okay=False, path_type=Path))
+@click.argument("destination", metavar="DIR", type=click.Path(file_okay=False))
 @click.option(
     "--config",
     "config_path",
@@ -57,7 +59,7 @@ RESUME_ADVICE: Final = "Run the command again to resume"
     help="Give up after waiting this long for unreachable members.",
 )
 @json_option
-def save(directory: Path, config_path: str | None, timeout_s: float, as_json: bool) -> None:
+def save(destination: str, config_path: str | None, timeout_s: float, as_json: bool) -> None:
     """Copy a running cluster into DIR, with its snapshots, history, keys and deleted spaces.
 
     FILE supplies the addresses, the certificate and the limit transfer_bytes_per_s_max. The member keeps running, and
@@ -65,7 +67,7 @@ def save(directory: Path, config_path: str | None, timeout_s: float, as_json: bo
     missing is transferred. The exit status is 0 only if the save is complete and verified.
     """
     out = Output(as_json=as_json)
-    directory = directory.absolute()
+    directory = _local_directory(destination)
     with as_usage_error(ConfigError, TlsError):
         config = load_config(config_path or _local_config_path(), os.environ)
         tls = _load_tls(config)
@@ -104,6 +106,17 @@ async def _save(
         return await saver.run()
     finally:
         trimming.cancel()
+
+
+def _local_directory(destination: str) -> Path:
+    """Raises UsageError for a destination that would otherwise become a local directory with a misleading name."""
+    if NON_LOCAL_DESTINATION.match(destination):
+        raise click.UsageError(
+            f"'{destination}' is not a local directory. Make the cluster save in one, and then upload that with a "
+            "tool such as restic or tar (docs/cluster-saves.md#upload-and-schedule). `lastgood backup run` writes "
+            "to a bucket directly, but without snapshots and history"
+        )
+    return Path(destination).absolute()
 
 
 def _local_config_path() -> str:
@@ -152,6 +165,8 @@ def _show_progress(out: Output) -> Iterator[Callable[[SaveProgress], None]]:
 def _print_result(out: Output, directory: Path, config: NodeConfig, result: SaveResult) -> None:
     if result.lost_gaps:
         warn(f"the save lacks {format_count(result.lost_gaps, 'range')} of history that the cluster has lost too")
+    if not result.recorded:
+        warn("no member has recorded this cluster save, so `lastgood status` and the metrics do not show it")
     received_bytes = result.state_received_bytes + result.history_received_bytes
 
     def print_text() -> None:

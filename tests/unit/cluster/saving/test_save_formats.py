@@ -2,11 +2,13 @@
 
 from pathlib import Path
 
+import msgspec
 import pytest
 import zstandard
 
 from lastgood_server.cluster.archive import messages as history
-from lastgood_server.cluster.saving.messages import GetSource, Source, decode_query, encode_query
+from lastgood_server.cluster.saving.messages import GetSource, ReportCompletion, Source, decode_query, encode_query
+from lastgood_server.cluster.storage.last_cluster_save import LAST_CLUSTER_SAVE_FILE, LastClusterSave
 from lastgood_server.cluster.storage.save_marker import (
     MARKER_FILE,
     ArchiveLimits,
@@ -46,6 +48,23 @@ def test_corrupt_marker_is_rejected(tmp_path):
     (tmp_path / MARKER_FILE).write_bytes((GOLDEN / MARKER_FILE).read_bytes().replace(b"42", b"43"))
     with pytest.raises(Corrupt):
         read_marker(RealDisk(), str(tmp_path))
+
+
+def test_record_of_the_last_cluster_save_matches_the_golden_file(tmp_path):
+    LastClusterSave(RealDisk(), str(tmp_path)).record(1_000)
+    assert (tmp_path / LAST_CLUSTER_SAVE_FILE).read_bytes() == (GOLDEN / LAST_CLUSTER_SAVE_FILE).read_bytes()
+    assert LastClusterSave(RealDisk(), str(tmp_path)).completed_ms == 1_000
+
+
+def test_corrupt_record_of_the_last_cluster_save_counts_as_none(tmp_path):
+    (tmp_path / LAST_CLUSTER_SAVE_FILE).write_bytes(b"garbage")
+    assert LastClusterSave(RealDisk(), str(tmp_path)).completed_ms == 0
+
+
+def test_newest_entry_and_completion_report_match_the_golden_file():
+    source = msgspec.structs.replace(SOURCE, newest_entry=(42, 1_000))
+    encoded = encode_query(ReportCompletion()) + zstandard.decompress(history.encode(source))
+    assert encoded == (GOLDEN / "save-completion.bin").read_bytes()
 
 
 def test_source_matches_the_golden_file():
