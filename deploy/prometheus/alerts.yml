@@ -257,4 +257,4 @@ groups:
             {{ or $labels.kind "backup of all spaces" }}{{ with $labels.prefix }} {{ . }}*{{ end }} for 26 hours
           description: >-
             Run lastgood backup run or lastgood cluster save manually to see why it fails, and check its schedule.
-            See docs/backup.md#run and docs/cluster-saves.md#monitor
+            See docs/cluster-saves.md#monitor and docs/backup.md#run

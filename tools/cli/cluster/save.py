@@ -123,7 +123,7 @@ def _local_config_path() -> str:
     """Returns the configuration of a node of the local cluster. Raises UsageError if there is none."""
     if os.environ.get("LASTGOOD_ENDPOINTS"):
         raise click.UsageError(
-            "a save cannot use LASTGOOD_ENDPOINTS; pass the configuration of a member of that cluster with --config"
+            "a cluster save cannot use LASTGOOD_ENDPOINTS; pass the configuration of a member with --config"
         )
     directory = default_cluster_directory()
     with as_usage_error(BadClusterFile):
@@ -164,7 +164,7 @@ def _show_progress(out: Output) -> Iterator[Callable[[SaveProgress], None]]:
 
 def _print_result(out: Output, directory: Path, config: NodeConfig, result: SaveResult) -> None:
     if result.lost_gaps:
-        warn(f"the save lacks {format_count(result.lost_gaps, 'range')} of history that the cluster has lost too")
+        warn(f"the cluster save lacks {format_count(result.lost_gaps, 'range')} of history that no member has")
     if not result.recorded:
         warn("no member has recorded this cluster save, so `lastgood status` and the metrics do not show it")
     received_bytes = result.state_received_bytes + result.history_received_bytes
@@ -173,7 +173,7 @@ def _print_result(out: Output, directory: Path, config: NodeConfig, result: Save
         out.paragraph(
             f"Saved and verified cluster {config.cluster_id} in {directory}: {format_count(result.spaces, 'space')}, "
             f"{format_count(result.deleted_spaces, 'deleted space')} and {format_count(result.snapshots, 'snapshot')}. "
-            f"With history, the save holds {size_text(result.stored_bytes)}; this run transferred "
+            f"With history, the cluster save holds {size_text(result.stored_bytes)}; this run transferred "
             f"{size_text(received_bytes)}."
         )
 
