@@ -13,6 +13,7 @@ STORE_GUESSES: Final = {
     "get(name)": "load read state get_state exists",
     "put(name, value)": "save set write put_state",
     "delete(name)": "remove delete_space",
+    "delete_many(prefix=..., idle=...)": "delete_prefix delete_all expire",
     "space(name, create=True)": "create create_space open_space get_space room",
     "change([name], function), or change(function) of space(name)": "update modify",
     "snapshot_many(prefix=..., label=...), or snapshot(label) of space(name)": "snapshot create_snapshot",

@@ -61,7 +61,7 @@ _SUGGESTIONS: Final[dict[str, tuple[str, ...]]] = {
     "import, load": ("put {SPACE} FILE.json", "state import FILE.jsonl", "import {SPACE} FILE"),
     "log, history, blame, versions, state log, state history": ("log {SPACE} {[PATH]}", "changed", "history"),
     "changed": ("changed --prefix {PREFIX}",),
-    "events, monitor, subscribe, tail": ("watch {[SPACE]}",),
+    "events, monitor, subscribe, tail": ("watch {[SPACE]}", "log {SPACE} --follow"),
     "undo, revert, reset, checkout, state rollback, space rollback, snapshot rollback": (_ROLLBACK,),
     "rollout": ("rollback SPACE --to MOMENT --dry-run", "history"),
     "restore, state restore": (_ROLLBACK, "space restore {SPACE}", "backup restore FOLDER {SPACE}"),

@@ -14,6 +14,7 @@ from lastgood_server.tools.cli.client import Client, client_options, limit_items
 from lastgood_server.tools.cli.output import (
     format_moment,
     json_text,
+    shell_quote,
 )
 from lastgood_server.tools.cli.states.watch_exec import WatchOptions
 
@@ -48,7 +49,7 @@ def watch(
 ) -> None:
     """Stream events until Ctrl-C, or run a command for each new state of a space.
 
-    Events include snapshots, rollbacks and deletions, but not saves.
+    Events include snapshots, rollbacks and deletions, but not saves. `lastgood log SPACE --follow` shows those.
 
     --exec runs CMD without a shell once the state is fully downloaded. FILE contains a saved state as JSON, or
     otherwise the raw bytes. Writes made during an update are delivered once it is confirmed. With --unconfirmed, they
@@ -78,8 +79,9 @@ def watch(
             }
             client.out.line(common_fields | event.facts, _event_text(event))
 
+    follow_command = f"lastgood log {'SPACE' if space is None else shell_quote(space)} --follow"
     try:
-        client.run(print_events, status_message="waiting for events (--exec cat shows saves); Ctrl-C stops")
+        client.run(print_events, status_message=f"waiting for events (`{follow_command}` shows saves)")
     except KeyboardInterrupt:
         return
 

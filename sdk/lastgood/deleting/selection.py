@@ -1,0 +1,141 @@
+"""Selects the spaces of one cluster that a bulk deletion may delete, and records the versions that it has judged."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from datetime import datetime, timedelta
+from operator import attrgetter
+from typing import Final, TypeAlias
+
+from msgspec import UNSET, Struct
+
+from lastgood.answers import SpaceInfo, StatePage
+from lastgood.connection.calls import LISTING_LIMIT_MAX, iterate_listing
+from lastgood.deleting.clusters import Cluster
+from lastgood.errors import BadRequest
+from lastgood.listings import StateListing
+from lastgood.memento import exact
+from lastgood.requests import GetTime, ListSpaces, ListStates
+
+# The keys of `SpacesDeleted.skipped`.
+PINNED: Final = "pinned"
+OWNED: Final = "owned"
+UPDATING: Final = "updating"
+UNKNOWN_TIME: Final = "unknown_time"
+UNDECIDABLE: Final = "undecidable"
+CHANGED: Final = "changed"
+
+_MILLISECOND: Final = timedelta(milliseconds=1)
+
+Advance: TypeAlias = Callable[[str, int], None]  # adds a number of spaces to the progress of a phase
+
+
+@dataclass(frozen=True)
+class Criteria:
+    """The arguments that select spaces. Raises TypeError or ValueError if a mistake could select too many."""
+
+    prefix: str
+    idle: timedelta | None
+    where: str | None
+    allows_all: bool
+
+    def __post_init__(self) -> None:
+        if not isinstance(self.prefix, str):
+            raise TypeError(f"prefix must be a string, but got {self.prefix!r:.80}")
+        if not self.prefix and not self.allows_all:
+            raise ValueError("an empty prefix selects every space; pass all=True if that is intended")
+        if self.prefix.startswith("."):
+            raise ValueError(f"the prefix {self.prefix!r:.80} selects internal spaces, which are removed automatically")
+        if self.idle is not None and not isinstance(self.idle, timedelta):
+            raise TypeError(f"idle must be a timedelta, such as timedelta(days=14), but got {self.idle!r:.80}")
+        if self.idle is not None and self.idle < _MILLISECOND:
+            raise ValueError(f"idle must be at least one millisecond, but got {self.idle!r}")
+
+
+class Candidate(Struct, frozen=True, gc=False):
+    """A selected version of a space. It is compact, because a deletion may hold millions."""
+
+    name: str
+    uid: int
+    etag: str
+    stored_bytes: int
+
+
+@dataclass
+class Selection:
+    """The selected spaces of one cluster, in order of name. `labelled` is None if the node does not report labels."""
+
+    cluster: Cluster
+    candidates: list[Candidate] = field(default_factory=list)
+    seen: int = 0
+    labelled: int | None = 0
+    skipped: Counter[str] = field(default_factory=Counter)
+
+
+async def select_spaces(cluster: Cluster, criteria: Criteria, advance: Advance) -> Selection:
+    """Lists and judges the spaces. Raises BadRequest."""
+    selection = Selection(cluster)
+    idle_before = None if criteria.idle is None else await _cluster_time_ago(cluster, criteria.idle)
+    matching_etags = None if criteria.where is None else await _find_matches(selection, criteria, advance)
+    request = ListSpaces(prefix=criteria.prefix, limit=LISTING_LIMIT_MAX)
+    async for info in iterate_listing(cluster.stream.ask, request, "after", attrgetter("name")):
+        selection.seen += 1
+        advance("checked", 1)
+        is_idle = idle_before is None or _is_idle(info, idle_before)
+        if is_idle is False or (matching_etags is not None and info.name not in matching_etags):
+            continue
+        etag = f'"{info.uid}-{info.epoch}-{info.lvc}"'
+        if matching_etags is not None and matching_etags[info.name] != etag:
+            selection.skipped[CHANGED] += 1  # The condition was evaluated for another version.
+        elif is_idle is None:
+            selection.skipped[UNKNOWN_TIME] += 1
+        elif (protection := _protection_of(info)) is not None:
+            selection.skipped[protection] += 1
+        else:
+            selection.candidates.append(Candidate(info.name, info.uid, etag, info.pages * info.page_size))
+            if info.has_labels is UNSET:
+                selection.labelled = None
+            elif selection.labelled is not None:
+                selection.labelled += info.has_labels
+    return selection
+
+
+async def _cluster_time_ago(cluster: Cluster, interval: timedelta) -> datetime:
+    """Unlike `Store.when`, this never falls back to the local clock."""
+    response = await cluster.stream.ask(GetTime(ago_ms=interval // _MILLISECOND))
+    return datetime.fromisoformat(response.at)
+
+
+async def _find_matches(selection: Selection, criteria: Criteria, advance: Advance) -> dict[str, str]:
+    """Returns the ETag of each state that matches the condition, and counts those for which it is undecidable."""
+
+    def decode_and_advance(body: bytes) -> StatePage:
+        page = exact.decoder(StatePage)(body)
+        advance("searched", page.seen)  # Many pages may have no match.
+        return page
+
+    request = ListStates(prefix=criteria.prefix, where=criteria.where, limit=LISTING_LIMIT_MAX)
+    listing = StateListing(selection.cluster, request, decode_and_advance)
+    etags = {row.space: row.etag async for row in listing}
+    selection.skipped[UNDECIDABLE] += listing.unknown
+    return etags
+
+
+def _is_idle(info: SpaceInfo, idle_before: datetime) -> bool | None:
+    """Returns None if the time of the last change is unknown."""
+    if info.changed is UNSET:
+        raise BadRequest(
+            "selecting idle spaces requires nodes of release 0.10.0 or later, because older ones do not report when a "
+            "space was created or restored; nothing was deleted"
+        )
+    return None if info.changed is None else datetime.fromisoformat(info.changed) < idle_before
+
+
+def _protection_of(info: SpaceInfo) -> str | None:
+    if info.has_pins:  # An older node reports a pin only when it refuses the delete.
+        return PINNED
+    if info.owner is not None:
+        return OWNED
+    return None if info.state == "active" else UPDATING

@@ -1,0 +1,176 @@
+"""`lastgood delete --prefix` and its undo, `lastgood space restore --prefix`."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Iterator
+from datetime import datetime
+from typing import Final
+
+import click
+
+import lastgood
+from lastgood.deleting import selection
+from lastgood.deleting.clusters import Cluster, clusters_of, naming_outage
+from lastgood.deleting.retention import list_deleted
+from lastgood.deleting.run import DELETES_IN_FLIGHT, BulkDeletion, SpacesDeleted
+from lastgood.requests import RestoreSpace
+from lastgood_server.tools.cli.byte_progress import PROGRESS_LINE_INTERVAL_S
+from lastgood_server.tools.cli.client import Client, Failure
+from lastgood_server.tools.cli.output import STATUS_DELAY_S, Output, format_count, shell_quote, size_text, warn
+
+TERMINAL_NAMES_MAX: Final = 10
+_SKIP_REASONS: Final = {
+    selection.CHANGED: "that another client changed or deleted meanwhile",
+    selection.PINNED: "with a pinned snapshot",
+    selection.OWNED: "with an owner",
+    selection.UPDATING: "in an open update",
+    selection.UNKNOWN_TIME: "whose time of last change is unknown",
+    selection.UNDECIDABLE: "for which the condition cannot be evaluated",
+}
+
+
+class _ProgressPrinter:
+    """Prints progress on stderr at intervals."""
+
+    def __init__(self) -> None:
+        self._due_s = time.monotonic() + 2 * STATUS_DELAY_S  # after the status message of `Client.run`
+
+    def __call__(self, phase: str, done: int, total: int | None) -> None:
+        if time.monotonic() >= self._due_s:
+            self._due_s = time.monotonic() + PROGRESS_LINE_INTERVAL_S
+            click.echo(f"{done:,}{'' if total is None else f' of {total:,}'} spaces {phase} …", err=True)
+
+
+def delete_by_prefix(client: Client, criteria: selection.Criteria, *, dry_run: bool, force: bool) -> None:
+    """Deletes the selected spaces. If it fails or is interrupted, it still reports what it has deleted."""
+    deletion: BulkDeletion | None = None
+
+    async def run(store: lastgood.Store) -> SpacesDeleted:
+        nonlocal deletion
+        deletion = BulkDeletion(store, criteria, _ProgressPrinter())
+        return await (deletion.preview() if dry_run else deletion.run(force=force))
+
+    try:
+        result = client.run(run, status_message="selecting spaces")
+    except (Failure, KeyboardInterrupt) as error:
+        if deletion is None or (partial_result := deletion.result_so_far()).since is None:
+            raise
+        if not client.out.as_json:
+            _print_result(client, criteria.prefix, partial_result)
+        stop = error if isinstance(error, Failure) else Failure("interrupted", code="interrupted")
+        text = f"{stop.message}\nThe deletion is incomplete; run the command again to continue."
+        document = stop.document | {"deleted": partial_result.deleted, "since": partial_result.since}
+        raise Failure(text, exit_code=stop.exit_code, lines=True, **document) from None
+    client.out.document(result, lambda: _print_result(client, criteria.prefix, result))
+
+
+def _print_result(client: Client, prefix: str, result: SpacesDeleted) -> None:
+    out = client.out
+    verb = "would delete" if result.dry_run else "deleted"
+    _print_names(out, verb, result.deleted)
+    is_incomplete = not result.dry_run and result.restorable is None
+    amount = f"{'at least ' if is_incomplete else ''}{len(result.deleted):,} of {format_count(result.seen, 'space')}"
+    out.remark(f"{verb} {amount} ({size_text(result.stored_bytes)})")
+    for reason, text in _SKIP_REASONS.items():
+        if reason in result.skipped:
+            out.remark(f"skipped {result.skipped[reason]:,} {text}")
+    if result.dry_run:
+        _print_risks(out, result)
+        return
+    if result.restorable is not None and result.restorable < len(result.deleted):
+        warn(f"{len(result.deleted) - result.restorable:,} of the deleted spaces cannot be restored")
+    if result.since is not None:
+        out.remark("To restore them, with any that other clients deleted under this prefix in the same period:")
+        command = f"  lastgood space restore --prefix {shell_quote(prefix)} --since {result.since}"
+        if result.until is not None:
+            command += f" --until {result.until}"
+        if client.cluster is not None:
+            command += f" --cluster {shell_quote(client.cluster)}"
+        click.echo(command, err=not out.terminal)
+
+
+def _print_names(out: Output, verb: str, names: list[str]) -> None:
+    """A pipe receives every name, so that the log of a scheduled job records exactly what was done."""
+    shown_count = TERMINAL_NAMES_MAX if out.terminal else len(names)
+    for name in names[:shown_count]:
+        out.say(f"{verb} {name}")
+    if len(names) > shown_count:
+        out.say(f"… and {len(names) - shown_count:,} more")
+
+
+def _print_risks(out: Output, preview: SpacesDeleted) -> None:
+    if preview.labelled is None:
+        out.remark("labels and pins were not checked, because a node runs a release before 0.10.0")
+    elif preview.labelled:
+        out.remark(f"this includes {format_count(preview.labelled, 'space')} with labelled snapshots")
+    if preview.evicted is None:
+        out.remark(
+            "earlier deleted spaces may be removed permanently; counting them requires an unrestricted token and nodes "
+            "of release 0.10.0 or later"
+        )
+    elif preview.evicted:
+        out.remark(f"{format_count(preview.evicted, 'earlier deleted space')} would be removed permanently")
+    if preview.needs_force is not None:
+        out.remark(f"the deletion requires --force, because it could not be undone: {preview.needs_force}")
+
+
+def restore_by_prefix(client: Client, prefix: str, since: str, until: str | None, *, dry_run: bool) -> None:
+    """Restores the spaces that were deleted in a period. Of several with the same name, it restores the newest."""
+    restored: list[str] = []
+    refusals: dict[str, str] = {}
+    report_progress = _ProgressPrinter()
+
+    async def restore_each(cluster: Cluster, spaces: Iterator[lastgood.DeletedSpace], total: int) -> None:
+        for space in spaces:
+            try:
+                await cluster.stream.ask(RestoreSpace(space=space.name, uid=space.uid))
+            except lastgood.Conflict:
+                refusals[space.name] = "a new space has that name"
+            except (lastgood.NotFound, lastgood.UpdateInProgress) as error:
+                refusals[space.name] = error.detail
+            else:
+                restored.append(space.name)
+                report_progress("restored", len(restored), total)
+
+    async def restore_all(store: lastgood.Store) -> None:
+        await store._shortened_names.warn(store, prefix)
+        spaces_by_cluster = {}
+        for cluster in await clusters_of(store):
+            with naming_outage(cluster):
+                spaces_by_cluster[cluster] = await _find_deleted(cluster, prefix, since, until)
+        total = sum(map(len, spaces_by_cluster.values()))
+        if not total:
+            raise lastgood.NotFound(f"no restorable space with the prefix {prefix!r} was deleted in this period")
+        for cluster, spaces in spaces_by_cluster.items():
+            if dry_run:
+                restored.extend(space.name for space in spaces)
+                continue
+            remaining = iter(spaces)
+            await asyncio.gather(*(restore_each(cluster, remaining, total) for _ in range(DELETES_IN_FLIGHT)))
+
+    client.run(restore_all, status_message="selecting spaces")
+    restored.sort()
+    verb = "would restore" if dry_run else "restored"
+    if not client.out.as_json:
+        _print_names(client.out, verb, restored)
+        client.out.remark(f"{verb} {format_count(len(restored), 'space')}")
+    if refusals:
+        for name, reason in sorted(refusals.items())[: TERMINAL_NAMES_MAX if client.out.terminal else None]:
+            warn(f"cannot restore {name}: {reason}")
+        raise Failure(f"{format_count(len(refusals), 'space')} could not be restored", restored=restored, left=refusals)
+    client.out.document({"dry_run": dry_run, "restored": restored}, lambda: None)
+
+
+async def _find_deleted(cluster: Cluster, prefix: str, since: str, until: str | None) -> list[lastgood.DeletedSpace]:
+    start = await cluster.when(since)
+    end = None if until is None else await cluster.when(until)
+    if start is None or (until is not None and end is None):
+        raise click.UsageError("--since and --until must be times, such as 14:05 or '10m ago'")
+    newest_by_name: dict[str, lastgood.DeletedSpace] = {}
+    async for space in list_deleted(cluster, prefix):
+        deleted_at = datetime.fromisoformat(space.deleted)
+        if start <= deleted_at and (end is None or deleted_at <= end):
+            newest_by_name.setdefault(space.name, space)
+    return list(newest_by_name.values())
