@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from typing import Final, TypeAlias
 
 from msgspec import Struct
@@ -22,6 +23,7 @@ from lastgood.requests import DeleteSpace, GetTime
 from lastgood.updates import find_open_guard
 
 DELETES_IN_FLIGHT: Final = 64  # enough to share log entries, and few enough not to delay the saves of other clients
+CANCEL_GRACE_S: Final = 2.0  # how long a cancelled call waits for the outcomes of the deletes in flight
 
 DeletionProgress: TypeAlias = Callable[[str, int, int | None], object]
 
@@ -131,15 +133,22 @@ class BulkDeletion:
         self._start_times.append((await selection.cluster.stream.ask(GetTime())).at)
         self._deleted[selection.cluster] = []
         remaining = iter(selection.candidates)
-        errors: list[Exception] = []
-        await asyncio.gather(
+        errors: list[BaseException] = []
+        workers = asyncio.gather(
             *(self._delete_until_error(selection, remaining, errors) for _ in range(DELETES_IN_FLIGHT))
         )
+        try:
+            await asyncio.shield(workers)
+        except asyncio.CancelledError as error:
+            errors.append(error)
+            with suppress(TimeoutError):
+                await asyncio.wait_for(workers, CANCEL_GRACE_S)
+            raise
         if errors:
             raise errors[0]
 
     async def _delete_until_error(
-        self, selection: Selection, remaining: Iterator[Candidate], errors: list[Exception]
+        self, selection: Selection, remaining: Iterator[Candidate], errors: list[BaseException]
     ) -> None:
         """Stops after any task has failed. The deletes in flight are awaited, so that their outcomes are recorded."""
         try:

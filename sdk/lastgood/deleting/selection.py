@@ -17,6 +17,7 @@ from lastgood.deleting.clusters import Cluster
 from lastgood.errors import BadRequest
 from lastgood.listings import StateListing
 from lastgood.memento import exact
+from lastgood.names import is_space_name
 from lastgood.requests import GetTime, ListSpaces, ListStates
 
 # The keys of `SpacesDeleted.skipped`.
@@ -34,7 +35,7 @@ Advance: TypeAlias = Callable[[str, int], None]  # adds a number of spaces to th
 
 @dataclass(frozen=True)
 class Criteria:
-    """The arguments that select spaces. Raises TypeError or ValueError if a mistake could select too many."""
+    """The arguments that select spaces. Raises TypeError or ValueError for a certain mistake."""
 
     prefix: str
     idle: timedelta | None
@@ -46,8 +47,11 @@ class Criteria:
             raise TypeError(f"prefix must be a string, but got {self.prefix!r:.80}")
         if not self.prefix and not self.allows_all:
             raise ValueError("an empty prefix selects every space; pass all=True if that is intended")
-        if self.prefix.startswith("."):
-            raise ValueError(f"the prefix {self.prefix!r:.80} selects internal spaces, which are removed automatically")
+        if self.prefix and not is_space_name(self.prefix):
+            raise ValueError(
+                f"no name of a space can begin with {self.prefix!r:.200}; omit any wildcard, and encode other "
+                "characters as lastgood.space_name() does"
+            )
         if self.idle is not None and not isinstance(self.idle, timedelta):
             raise TypeError(f"idle must be a timedelta, such as timedelta(days=14), but got {self.idle!r:.80}")
         if self.idle is not None and self.idle < _MILLISECOND:

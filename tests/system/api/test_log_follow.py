@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import signal
 from contextlib import contextmanager
+from functools import partial
 
 import pytest
 
@@ -17,7 +18,8 @@ pytestmark = pytest.mark.cluster
 @contextmanager
 def following(user, *words):
     """Yields a function that returns the next entries."""
-    with user.start("log", *words, "--follow", "--json") as process:
+    accept_ctrl_c = partial(signal.signal, signal.SIGINT, signal.SIG_DFL)  # A test run in the background ignores it.
+    with user.start("log", *words, "--follow", "--json", preexec_fn=accept_ctrl_c) as process:
         try:
             yield lambda count: [json.loads(process.stdout.readline()) for _ in range(count)]
             process.send_signal(signal.SIGINT)
@@ -30,7 +32,7 @@ def values_of(entries):
     return [entry["value"] for entry in entries]
 
 
-def test_follow_prints_saves_rollbacks_and_a_recreated_space(running, tmp_path):
+def test_follow_prints_each_save_and_rollback(running, tmp_path):
     user = User(running, tmp_path)
     with lastgood.sync.connect(running.endpoints) as store:
         for gold in (1, 2, 3):
@@ -45,9 +47,19 @@ def test_follow_prints_saves_rollbacks_and_a_recreated_space(running, tmp_path):
             entries = state(201)
             logged = [json.loads(line) for line in user.run("log", "room", "--json", "--limit", 201).splitlines()]
             assert entries == logged[::-1]
-            store.delete("room")
-            store.put("room", {"gold": 9})
-            assert (values_of(field(1)), values_of(state(1))) == ([9], [{"gold": 9}])
+
+
+def test_follow_prints_the_last_saves_of_a_deleted_space_and_continues_with_its_successor(running, tmp_path):
+    with lastgood.sync.connect(running.endpoints) as store:
+        store.put("hall", {"gold": 0})
+        with following(User(running, tmp_path), "hall", "gold", "--limit", "1") as field:
+            assert values_of(field(1)) == [0]
+            for gold in range(1, 41, 4):
+                store.put("hall", {"gold": gold})
+                store.put("hall", {"gold": gold + 1})
+                store.delete("hall")
+                store.put("hall", {"gold": gold + 2})
+                assert values_of(field(3)) == [gold, gold + 1, gold + 2]
 
 
 def test_follow_refuses_a_missing_space_and_a_moment(running, tmp_path):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import shlex
+import signal
 from contextlib import ExitStack
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
@@ -176,7 +177,8 @@ def test_block_of_a_failed_guard_deletes_nothing(store, prefix):
         ({"prefix": ""}, ValueError),
         ({"prefix": "", "force": True}, ValueError),
         ({"prefix": None, "all": True}, TypeError),
-        ({"prefix": "."}, ValueError),
+        ({"prefix": ".receive-"}, ValueError),
+        ({"prefix": "session:*"}, ValueError),
         ({"idle": 14}, TypeError),
         ({"idle": -DAY}, ValueError),
         ({"idle": timedelta()}, ValueError),
@@ -240,19 +242,25 @@ def test_printed_command_restores_the_deleted_spaces(store, user, prefix):
     assert (remaining(store, prefix), store.get(f"{prefix}reused")) == (["a", "b", "reused"], {"new": True})
 
 
-def test_interrupted_command_reports_its_deletions_and_can_be_repeated(store, user, prefix, monkeypatch):
+@pytest.mark.parametrize("is_ctrl_c", [False, True])
+def test_interrupted_command_reports_its_deletions_and_can_be_repeated(store, user, prefix, monkeypatch, is_ctrl_c):
     fill(store, prefix, range(3 * DELETES_IN_FLIGHT))
 
-    def fail_after_first_delete(_printer, phase, _done, _total):
-        if phase == "deleted":
-            raise lastgood.Unavailable("no node is reachable")
+    def fail_after_first_delete(_printer, phase, done, _total):
+        if (phase, done) == ("deleted", 1):
+            if not is_ctrl_c:
+                raise lastgood.Unavailable("no node is reachable")
+            signal.raise_signal(signal.SIGINT)
 
-    with monkeypatch.context() as patch:
+    with monkeypatch.context() as patch, ExitStack() as stack:
+        # A test run in the background ignores SIGINT.
+        stack.callback(signal.signal, signal.SIGINT, signal.signal(signal.SIGINT, signal.default_int_handler))
         patch.setattr(command._ProgressPrinter, "__call__", fail_after_first_delete)
         done = user.invoke("delete", "--prefix", prefix)
-    assert done.exit_code == 3 and "run the command again" in done.stderr
-    assert len(done.stdout.splitlines()) == DELETES_IN_FLIGHT == 3 * DELETES_IN_FLIGHT - len(remaining(store, prefix))
-    assert len(user.json("delete", "--prefix", prefix)["deleted"]) == 2 * DELETES_IN_FLIGHT
+    assert done.exit_code == (1 if is_ctrl_c else 3) and "run the command again" in done.stderr
+    remaining_count = len(remaining(store, prefix))
+    assert len(done.stdout.splitlines()) == 3 * DELETES_IN_FLIGHT - remaining_count
+    assert len(user.json("delete", "--prefix", prefix)["deleted"]) == remaining_count > 0
     user.run(*restore_command(done.stderr))
     assert len(remaining(store, prefix)) == 3 * DELETES_IN_FLIGHT
 

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import re
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from functools import partial
 from typing import Final
 
 import click
@@ -12,7 +14,7 @@ import msgspec
 
 import lastgood
 from lastgood.answers import FieldChange, FieldLog, FieldValue, SpaceVersion
-from lastgood.connection.calls import LISTING_LIMIT_MAX
+from lastgood.connection.calls import LISTING_LIMIT_MAX, none_if_not_found
 from lastgood.memento import exact
 from lastgood.names import to_json_pointer
 from lastgood.requests import LogState
@@ -31,6 +33,7 @@ from lastgood_server.tools.cli.output import (
 from lastgood_server.tools.cli.states.state import change_text, fetch_diff, moment_hint, short_json
 
 LOGGED_FIELDS_MAX: Final = 20  # for each save
+_EMPTY: Final = FieldValue(0, None)  # a space before its first save
 _SDK_TX_ID: Final = re.compile("[0-9a-f]{16}-[0-9]+")  # the ID that the SDK generates for a save
 _DEFAULT_TX_ID: Final = re.compile("[0-9]+-[0-9]+")  # the ID of a transaction that its program did not name
 
@@ -138,71 +141,109 @@ class _Follower:
         self._store = store
         self._name = name
         self._path = to_json_pointer(path)
-        self._uid = 0
         self._printed_lvc = 0
-        self._previous = FieldValue(0, None)  # the entry with which the next one is compared
+        self._previous: FieldValue | None = _EMPTY  # the entry with which the next one is compared, if it is known
 
     async def run(self, recent_count: int) -> None:
         """Prints up to `recent_count` existing entries, and then the new ones until it is cancelled."""
         handle = await self._store.space(self._name)
         info = await handle.info()
-        self._uid = info.uid
         entry_count = recent_count if self._path else recent_count + 1  # a save is compared with the state before it
         recent = handle._log(self._path, f"lvc:{info.lvc}", entry_count, exact.decoder(FieldLog))
         entries = [entry async for entry in recent]
-        if len(entries) > recent_count:
-            self._previous = entries[recent_count]
+        if entries:
+            self._previous = entries[recent_count] if len(entries) > recent_count else None
         await self._print(entries[:recent_count])
         self._printed_lvc = info.lvc
+        uid = info.uid
+        is_deleted = False
         async for version in handle.watch():
-            if version.state == "deleted":
+            if not is_deleted and (version.state == "deleted" or version.uid != uid):
+                await _retry_while_unavailable(partial(self._print_last_changes, uid))
                 print_to_stderr(f"{self._name} was deleted; waiting for a space of that name")
+            is_deleted = version.state == "deleted"
+            if is_deleted:
                 continue
-            if version.uid != self._uid:
-                self._uid = version.uid
+            if version.uid != uid:
+                uid = version.uid
                 self._printed_lvc = 0
-                self._previous = FieldValue(0, None)
-            while self._printed_lvc < version.lvc and not await self._try_print_up_to(version):
-                await asyncio.sleep(RETRY_DELAY_S)
+                self._previous = _EMPTY
+            await _retry_while_unavailable(partial(self._print_up_to, version))
 
-    async def _try_print_up_to(self, version: SpaceVersion) -> bool:
-        """Returns False if the cluster is temporarily unavailable."""
+    async def _print_up_to(self, version: SpaceVersion) -> None:
+        if version.lvc <= self._printed_lvc:
+            return
         try:
-            await self._print(await self._fetch_new_entries(version.lvc))
-        except (lastgood.Unavailable, lastgood.NoAnswer):
-            return False
-        except (lastgood.NotFound, lastgood.OutsideWindow) as error:
-            warn(f"cannot show the changes up to {self._out.version_in_prose(version.lvc)}: {error.detail}")
-            self._previous = FieldValue(version.lvc, None)
-        except lastgood.Refused as error:
-            if not error.retryable:
+            page = await self._fetch_page(f"lvc:{version.lvc}")
+            entries = page.values
+            while page.next is not None:
+                page = await self._fetch_page(f"lvc:{page.next}", page.anchor)
+                entries += page.values
+        except (lastgood.NotFound, lastgood.OutsideWindow, lastgood.BadRequest) as error:
+            if not await self._exists(version.uid):
+                return  # The watch reports the deletion next.
+            if isinstance(error, lastgood.BadRequest):
                 raise
-            return False
+            warn(f"cannot show the changes up to {self._out.version_in_prose(version.lvc)}: {error.detail}")
+            self._previous = None
+        else:
+            if not await self._exists(version.uid):
+                return  # The entries may be those of a new space with the same name.
+            await self._print(entries)
         self._printed_lvc = version.lvc
-        return True
 
-    async def _fetch_new_entries(self, newest_lvc: int) -> list[FieldValue]:
+    async def _print_last_changes(self, deleted_uid: int) -> None:
+        """Prints the saves that the watch has not reported, because the deletion followed them immediately."""
+        try:
+            page = await self._fetch_page(f"deleted:{deleted_uid}")
+        except (lastgood.NotFound, lastgood.OutsideWindow):  # It is not retained, or the node runs an older release.
+            page = None
+        if page is None or page.next is not None:
+            warn("the last changes before the deletion may be missing")
+        for entry in reversed([] if page is None else page.values):
+            self._print_value(entry)  # The versions of a deleted space cannot be compared.
+
+    async def _exists(self, uid: int) -> bool:
+        info = await none_if_not_found(self._store.space_info(self._name))
+        return info is not None and info.uid == uid
+
+    async def _fetch_page(self, start: str, anchor: int | msgspec.UnsetType = msgspec.UNSET) -> FieldLog:
         cluster = await self._store.home(self._name)
         request = LogState(
             space=self._name,
             path=self._path,
-            from_=f"lvc:{newest_lvc}",
+            from_=start,
             after=self._printed_lvc,
+            anchor=anchor,
             limit=LISTING_LIMIT_MAX,
         )
-        entries: list[FieldValue] = []
-        while True:
-            page = exact.decoder(FieldLog)((await cluster.door.ask(request)).body)
-            entries += page.values
-            if page.next is None:
-                return entries
-            request = msgspec.structs.replace(request, from_=f"lvc:{page.next}", anchor=page.anchor)
+        return exact.decoder(FieldLog)((await cluster.door.ask(request)).body)
 
     async def _print(self, newest_first: list[FieldValue]) -> None:
         for entry in reversed(newest_first):
-            if self._out.terminal and not self._path:
+            if not self._out.terminal or self._path or self._previous is None:
+                self._print_value(entry)
+                continue
+            try:
                 await _print_save(self._out, self._store, self._name, self._previous, entry)
-            else:
-                self._out.line(entry, _log_line(self._out, entry, short_json(entry.value)))
-            self._previous = entry
-            self._printed_lvc = entry.lvc
+            except (lastgood.NotFound, lastgood.OutsideWindow):  # The space or the previous version has been removed.
+                self._print_value(entry)
+            self._record_printed(entry)
+
+    def _print_value(self, entry: FieldValue) -> None:
+        self._out.line(entry, _log_line(self._out, entry, short_json(entry.value)))
+        self._record_printed(entry)
+
+    def _record_printed(self, entry: FieldValue) -> None:
+        self._previous = entry
+        self._printed_lvc = entry.lvc
+
+
+async def _retry_while_unavailable(step: Callable[[], Awaitable[None]]) -> None:
+    while True:
+        try:
+            return await step()
+        except (lastgood.Unavailable, lastgood.NoAnswer, lastgood.Refused) as error:
+            if isinstance(error, lastgood.Refused) and not error.retryable:
+                raise
+        await asyncio.sleep(RETRY_DELAY_S)
