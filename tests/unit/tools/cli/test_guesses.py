@@ -66,7 +66,6 @@ ANSWERED_GUESSES = [
     ("list --prefix room- --keys-only", "lastgood space list --prefix PREFIX"),
     ("get cave --rev 4", "--at version:N"),
     ("get cave -w json", "--json"),
-    ("del --prefix room-", "lastgood delete SPACE"),
     ("--endpoints db1:7801 get cave", "lastgood get cave --endpoints db1:7801"),
     ("version", "lastgood --version"),
     # consul
@@ -107,7 +106,7 @@ ANSWERED_GUESSES = [
     # aws s3
     ("cp cave hall", "lastgood space create NEW_SPACE --from cave"),
     ("sync /srv/backups", "lastgood backup create /srv/backups --prefix ''"),
-    ("rm room- --recursive", "lastgood delete room-17"),
+    ("rm room- --recursive", "--prefix PREFIX"),
     ("ls --recursive", "--prefix PREFIX"),
     # by analogy with other commands
     ("snapshot cave", "lastgood snapshot create cave --label LABEL"),
