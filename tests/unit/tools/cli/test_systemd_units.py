@@ -23,6 +23,7 @@ def test_generated_unit_is_valid_and_does_not_restart_after_fatal_errors(tmp_pat
     program, *arguments = shlex.split(start.removeprefix("ExecStart="))
     assert program.endswith("/bin/lastgood") and arguments == ["node", "--config", "/etc/lastgood/n1.toml"]
     assert f"RestartPreventExitStatus={EXIT_USAGE} {EXIT_FATAL}" in lines
+    assert "RestartForceExitStatus=SIGHUP" in lines
     assert "OOMPolicy=continue" in lines[lines.index("[Service]") : lines.index("[Install]")]
     # With systemd's own limit of five starts in ten seconds a node would stay down after its fault has passed.
     assert "StartLimitIntervalSec=0" in lines[lines.index("[Unit]") : lines.index("[Service]")]
@@ -32,6 +33,17 @@ def test_generated_unit_is_valid_and_does_not_restart_after_fatal_errors(tmp_pat
     unit.write_text(done.output)
     checked = subprocess.run(["systemd-analyze", "verify", unit], capture_output=True, text=True, check=False)
     assert (checked.returncode, checked.stderr) == (0, "")
+
+
+def test_node_survives_a_reload_during_its_imports() -> None:
+    program = """
+import signal, sys, lastgood_server
+signal.signal(signal.SIGHUP, signal.SIG_DFL)
+sys.addaudithook(lambda event, args: event == "import" and args[0] == "click" and signal.raise_signal(signal.SIGHUP))
+lastgood_server.main()
+"""
+    done = subprocess.run([sys.executable, "-c", program, "node"], capture_output=True, text=True, check=False)
+    assert (done.returncode, done.stderr.startswith("lastgood node: ")) == (EXIT_USAGE, True), done.stderr
 
 
 def test_backup_units_in_the_manual_are_valid(tmp_path: Path) -> None:
