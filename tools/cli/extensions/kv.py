@@ -9,8 +9,10 @@ import click
 
 import lastgood
 from lastgood.api.keys import FLAGS_MAX
+from lastgood_server.node.tables.keys import VALUE_BYTES_MAX
 from lastgood_server.tools.cli.argument_types import NON_NEGATIVE, TIME, Integer
 from lastgood_server.tools.cli.client import Client, Failure, client_options
+from lastgood_server.tools.cli.inputs import read_input
 from lastgood_server.tools.cli.output import format_author, format_count, format_moment, shell_quote, size_text
 
 VALUE_CHARS_SHOWN: Final = 60
@@ -68,7 +70,10 @@ class _DashArgumentsCommand(click.Command):
 @client_options
 def put(client: Client, key: str, value: str, flags: int, cas: int | None) -> None:
     """Write a key. VALUE is text, or - for stdin."""
-    data = sys.stdin.buffer.read() if value == "-" else value.encode(errors="surrogateescape")
+    if value == "-":
+        data = read_input(sys.stdin.buffer, "the value", VALUE_BYTES_MAX)
+    else:
+        data = value.encode(errors="surrogateescape")
     if not client.run(lambda store: store.kv.put(key, data, flags, cas)):
         raise Failure(f"the modify index of {key!r} is not {cas}: nothing was written")
     client.out.line({"key": key, "written": len(data)}, f"wrote {len(data)} bytes to {key}")

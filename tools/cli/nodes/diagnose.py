@@ -17,6 +17,7 @@ from typing import Any, Final, TypeVar
 import click
 
 from lastgood_server.cluster.telemetry.logs import format_error_for_user
+from lastgood_server.cluster.units import read_small_file
 from lastgood_server.node.log.levels import RELEASE
 from lastgood_server.tools.cli.client import Client, client_options
 from lastgood_server.tools.cli.nodes.diagnose_redaction import (
@@ -27,13 +28,14 @@ from lastgood_server.tools.cli.nodes.diagnose_redaction import (
     without_secrets,
 )
 from lastgood_server.tools.cli.nodes.node import UNIT_CONFIG_PATH
-from lastgood_server.tools.cli.output import announce_if_slow
+from lastgood_server.tools.cli.output import announce_if_slow, size_text
 from lastgood_server.tools.local_secrets import Secrets
 from lastgood_server.tools.localfiles import default_cluster_directory, last_cluster
 from lastgood_server.tools.probe import fetch
 
 T = TypeVar("T")
 LOG_TAIL_BYTES: Final = 1 << 20
+PIPED_LOG_BYTES_MAX: Final = 4 << 30
 PACKAGES: Final = ("aiohttp", "lmdb", "msgspec", "numpy", "pysyncobj", "uvloop")
 SPACE_FIELDS: Final = (
     "name uid page_size size pages lvc epoch state dirty_pages last_snapshot undo_from_lvc policy max_pages created"
@@ -73,7 +75,8 @@ def diagnose(
         "here": _describe_host(),
         "nodes": nodes,
         "settings": {
-            str(path): _result_or_problem(lambda path: clean_settings(path.read_bytes()), path) for path in configs
+            str(path): _result_or_problem(lambda name: clean_settings(read_small_file(name)), str(path))
+            for path in configs
         },
         "logs": {log.name: _read_log_tail(log) for log in logs},
     }
@@ -155,7 +158,13 @@ def _read_log_tail(log: Any) -> dict[str, Any]:
     if log.seekable():
         size = log.seek(0, os.SEEK_END)
         log.seek(max(0, size - LOG_TAIL_BYTES))
+    tail = b""
+    read_bytes = 0
     with log:
-        lines = log.read()[-LOG_TAIL_BYTES:].decode(errors="replace").splitlines()
-    records, omitted_count = clean_log(lines)
+        while chunk := log.read(LOG_TAIL_BYTES):
+            tail = (tail + chunk)[-LOG_TAIL_BYTES:]
+            read_bytes += len(chunk)
+            if read_bytes > PIPED_LOG_BYTES_MAX:
+                return {"problem": f"the log did not end within {size_text(PIPED_LOG_BYTES_MAX)}"}
+    records, omitted_count = clean_log(tail.decode(errors="replace").splitlines())
     return {"lines": records, "left_out": omitted_count}

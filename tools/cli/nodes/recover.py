@@ -15,6 +15,7 @@ from lastgood_server.cluster.storage.startup_errors import FolderDamaged
 from lastgood_server.cluster.system import real_system
 from lastgood_server.node.log.levels import LEVEL
 from lastgood_server.tools.cli.client import Failure, as_usage_error, json_option
+from lastgood_server.tools.cli.inputs import confirm_or_abort
 from lastgood_server.tools.cli.nodes.recover_storage import (
     RECOVERY_BUILD_MIN,
     Survivor,
@@ -53,7 +54,7 @@ def recover(directory: Path, cluster_id: str | None, yes: bool, as_json: bool) -
         _check_new_id(new_id, survivor)
         _explain_consequences(new_id, survivor)
         if not yes:
-            click.confirm("Go on?", abort=True, err=True)
+            confirm_or_abort("Go on?")
         recover_as_new_cluster(system, str(directory), new_id)
     except (FolderDamaged, Corrupt, FailStop, OSError) as error:
         raise Failure(str(error)) from None

@@ -9,10 +9,10 @@ from pathlib import Path
 
 import click
 
-from lastgood_server.cluster.units import decode_text
 from lastgood_server.tools.cli.argument_types import SPACE
 from lastgood_server.tools.cli.client import Client, as_usage_error, client_options, if_version_option
 from lastgood_server.tools.cli.guesses import format_suggestions
+from lastgood_server.tools.cli.inputs import read_state
 from lastgood_server.tools.cli.output import shell_quote, truncate_text
 from lastgood_server.tools.cli.states.state import replace_state
 
@@ -42,7 +42,7 @@ def _read_json(space: str, source: str | None) -> bytes:
         raise click.UsageError(f"specify JSON or a file, as in: lastgood put {space} '{{\"gold\": 60}}'")
     if source is None or source == "-":
         with as_usage_error(ValueError, message_prefix="stdin: "):
-            return decode_text(sys.stdin.buffer.read()).encode()
+            return read_state(sys.stdin.buffer, "stdin")
     try:
         json.loads(source, parse_int=str)  # Python refuses to convert very long integers
     except (ValueError, RecursionError) as error:
@@ -50,8 +50,8 @@ def _read_json(space: str, source: str | None) -> bytes:
             raise click.UsageError(_explain_invalid_source(space, source, error)) from None
     else:
         return os.fsencode(source)
-    with as_usage_error(OSError, ValueError, message_prefix=f"{source}: "):
-        return decode_text(Path(source).read_bytes()).encode()
+    with as_usage_error(OSError, ValueError, message_prefix=f"{source}: "), Path(source).open("rb") as file:
+        return read_state(file, source)
 
 
 def _explain_invalid_source(space: str, source: str, error: Exception) -> str:

@@ -283,7 +283,7 @@ def _install_configuration(client: Client, text: str, output: str | None, reload
         client.out.document({"nginx": text}, lambda: click.echo(text, nl=False))
         return None
     path = os.path.abspath(output)
-    if _read_if_exists(path) != text:
+    if not _has_content(path, text):
         _replace_file(path, text)
         client.out.line({"written": path}, f"wrote {path}")
     if reload_command is None:
@@ -293,7 +293,7 @@ def _install_configuration(client: Client, text: str, output: str | None, reload
     directory, name = os.path.split(path)
     marker_path = os.path.join(directory, f".{name}.reloaded")
     marker = f"# {reload_command!r} has taken over {name} with SHA-256 {sha256(text.encode()).hexdigest()}\n"
-    if _read_if_exists(marker_path) == marker:
+    if _has_content(marker_path, marker):
         return None
     try:
         status = subprocess.run(shlex.split(reload_command), check=False, stdin=subprocess.DEVNULL).returncode
@@ -316,9 +316,9 @@ def _replace_file(path: str, text: str) -> None:
         os.chmod(path, stat.S_IMODE(old_stat.st_mode))
 
 
-def _read_if_exists(path: str) -> str | None:
+def _has_content(path: str, text: str) -> bool:
     try:
         with open(path, encoding="utf-8", errors="replace") as file:
-            return file.read()
+            return file.read(len(text) + 1) == text
     except FileNotFoundError:
-        return None
+        return False

@@ -9,6 +9,7 @@ import signal
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from itertools import chain
 from typing import Any, BinaryIO, Final, TextIO
 
@@ -24,6 +25,7 @@ from lastgood_server.tools.cli.extensions.sql.sqlformat import (
 
 QUERY_PLAN_COLUMNS: Final = ["id", "parent", "notused", "detail"]
 STEPS_PER_INTERRUPT_CHECK: Final = 100_000  # instructions of SQLite's virtual machine
+SQL_CHARS_MAX: Final = 1_000_000_000  # in a line or a statement; SQLite accepts no longer statement or value
 _BLANK: Final = re.compile(r"(?:\s+|--[^\n]*(?:\n|$)|/\*.*?\*/|;)*", re.DOTALL)
 
 
@@ -58,7 +60,10 @@ def text_lines(
     else:
         encoding = "utf-8-sig"
     with io.TextIOWrapper(reader, encoding, errors or "surrogateescape", newline) as text:
-        yield from text
+        for line_number, line in enumerate(iter(partial(text.readline, SQL_CHARS_MAX + 1), ""), 1):
+            if len(line) > SQL_CHARS_MAX:
+                raise apsw.TooBigError(f"line {line_number} exceeds the limit of {SQL_CHARS_MAX:,} characters")
+            yield line
 
 
 def require_utf8(text: str) -> str:
@@ -91,6 +96,10 @@ def split_statements(lines: Iterable[str]) -> Iterator[tuple[int, str]]:
                 pending_sql = ""
                 start_line = line_number
         pending_sql += remainder
+        if len(pending_sql) > SQL_CHARS_MAX:
+            raise apsw.TooBigError(
+                f"the statement in line {start_line} exceeds the limit of {SQL_CHARS_MAX:,} characters"
+            )
     yield from _trimmed_statement(pending_sql, start_line)
 
 
