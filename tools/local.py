@@ -24,6 +24,7 @@ from pathlib import Path
 from typing import Any, ClassVar, Final
 
 from lastgood_server.cluster.config import load_config, non_default_fields
+from lastgood_server.cluster.identity import Identity
 from lastgood_server.cluster.security.tokens import is_token_table
 from lastgood_server.cluster.storage.directory_lock import find_pid_by_config, lock_holder_pid
 from lastgood_server.tools import local_secrets
@@ -31,6 +32,7 @@ from lastgood_server.tools.local_config import (
     HOST,
     PeersOf,
     describe_node,
+    link_data_to_root,
     make_paths_relative,
     peers_for,
     write_config,
@@ -135,6 +137,7 @@ class LocalCluster:
         secure_like: Path | None = None,
         host_of: Callable[[str], str] | None = None,
         launch: Launch | None = None,
+        restored: Identity | None = None,
     ) -> LocalCluster:
         """Writes the files of a new cluster, without starting it.
 
@@ -142,6 +145,7 @@ class LocalCluster:
         - `secure` creates certificates and tokens. `secure_like` reuses the CA and tokens of another cluster.
         - `peers_of(id, nodes)` returns the addresses at which a node reaches its peers, such as proxies.
         - `host_of(id)` returns the address on which a node listens. The default is the loopback address.
+        - `restored` is the identity of the data in `directory` itself, which becomes that of the only node.
 
         Raises LocalClusterError if the directory already holds a cluster or a port is in use, and ConfigError if a
         setting is invalid.
@@ -152,14 +156,19 @@ class LocalCluster:
         with ensure_directory(root), cluster_lock(root):
             if read_cluster(root) is not None:
                 raise LocalClusterError(f"{root} already holds a cluster")
-            ports = choose_ports(nodes, (http_port, raft_port, bulk_port))
+            node_ids = [restored.node_id] if restored else [f"n{number}" for number in range(1, nodes + 1)]
+            ports = choose_ports(len(node_ids), (http_port, raft_port, bulk_port))
             scheme = "https" if secure else "http"
             members = [
-                describe_node(root, number, node_ports, scheme, host_of) for number, node_ports in enumerate(ports, 1)
+                describe_node(root, node_id, node_ports, scheme, host_of)
+                for node_id, node_ports in zip(node_ids, ports, strict=True)
             ]
             if secure:
-                local_secrets.make_secrets(root, [node.id for node in members], secure_like)
+                local_secrets.make_secrets(root, node_ids, secure_like)
             cluster_id = f"local-{random.SystemRandom().getrandbits(48):012x}"
+            if restored:
+                cluster_id = restored.cluster_id
+                link_data_to_root(members[0])
             for node in members:
                 security = local_secrets.security_settings(root, node.id) if secure else {}
                 write_node(root, node, members, cluster_id, {**security, **(settings or {})}, peers_of)
@@ -181,7 +190,7 @@ class LocalCluster:
             ports = choose_ports(1, (0, 0, 0))[0]
             while not reserved_ports.isdisjoint(ports):  # the ports of stopped nodes appear to be free
                 ports = choose_ports(1, (0, 0, 0))[0]
-            node = describe_node(self.folder, number, ports, scheme)
+            node = describe_node(self.folder, f"n{number}", ports, scheme)
             nodes = [*self._cluster_file.nodes, node]
             template = load_config(str(self.folder / self.ids[0] / "node.toml"), {})
             per_node_settings = {"id", "data", "cluster_id", "http_listen", "raft_listen", "bulk_listen", "peers"}

@@ -9,7 +9,7 @@ import http.client
 import json
 import ssl
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from email.message import Message
 from typing import Any, Final, NamedTuple
 from urllib.parse import urlsplit
@@ -29,7 +29,12 @@ class HttpResponse(NamedTuple):
 
 
 def fetch(
-    url: str, path: str, *, trust: Secrets = NO_CLIENT_SECRETS, timeout_s: float = PROBE_TIMEOUT_S
+    url: str,
+    path: str,
+    *,
+    trust: Secrets = NO_CLIENT_SECRETS,
+    timeout_s: float = PROBE_TIMEOUT_S,
+    headers: Mapping[str, str] | None = None,
 ) -> HttpResponse | None:
     """Sends a GET request. Returns None if the connection fails or times out."""
     parts = urlsplit(url)
@@ -39,8 +44,9 @@ def fetch(
     if parts.scheme == "https":
         context = ssl.create_default_context(cafile=trust.cafile)
         connection = http.client.HTTPSConnection(host, port or 443, timeout=timeout_s, context=context)
+    authorization = {"Authorization": f"Bearer {trust.token}"} if trust.token else {}
     try:
-        connection.request("GET", path, headers={"Authorization": f"Bearer {trust.token}"} if trust.token else {})
+        connection.request("GET", path, headers={**authorization, **(headers or {})})
         response = connection.getresponse()
         return HttpResponse(response.status, response.headers, response.read())
     except (OSError, http.client.HTTPException):

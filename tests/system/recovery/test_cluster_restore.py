@@ -114,3 +114,34 @@ def test_copy_is_independent_and_successor_takes_over(started, tmp_path: Path) -
         assert [node.history.lost_gaps for node in store.cluster().nodes] == [0, 0]
         store.space("room").rollback("@good")
         assert store.space("room").load() == "good"
+
+
+def test_clusters_from_separate_restores_are_reported(started, tmp_path: Path) -> None:
+    cluster = started(nodes=2)
+    user = User(cluster, tmp_path)
+    user.run("status", "--check")
+    for node in cluster.nodes:
+        user.run("cluster", "save", tmp_path / node.id, "--config", cluster.folder / node.id / "node.toml")
+    cluster.stop()
+    for node in cluster.nodes:
+        shutil.rmtree(node.data)
+        user.run("cluster", "restore", tmp_path / node.id, "--data", node.data, "--as", "games-2")
+        set_cluster(cluster, node.id, "games-2")
+    cluster.start()
+    cluster.wait_ready()
+
+    first, second = cluster.nodes
+    cause = "belong to 2 different clusters"
+    warning = user.json("status")["endpoint_warning"]
+    assert cause in warning and first.http in warning and second.http in warning
+    assert cause in user.run("status", "--check", code=1)
+    addresses = ("--raft", second.raft, "--bulk", second.bulk, "--http", second.http, "--endpoints", first.http)
+    assert cause in user.run("members", "add", "n2", *addresses)
+    assert cause in user.run("members", "add", "n2", *addresses, "--wait", 1, code=1).partition("Error")[2]
+
+    cluster.stop(["n2"])
+    shutil.rmtree(second.data)
+    edit(cluster, "n2", "join = true\n".__add__)
+    cluster.start(["n2"])
+    assert cause not in user.run("members", "add", "n2", *addresses, "--wait", 60)
+    assert "endpoint_warning" not in user.json("status")

@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from string import ascii_lowercase
+from typing import TYPE_CHECKING
 
 import click
 from click.decorators import FC
@@ -45,6 +46,9 @@ from lastgood_server.tools.localfiles import (
     state_directory,
 )
 from lastgood_server.tools.probe import cluster_view, link_error, ready_checks
+
+if TYPE_CHECKING:
+    from lastgood_server.tools.cli.cluster.restored_copy import RestoredCopy
 
 READY_TIMEOUT_S = 60.0
 HALT_GRACE_S = 10.0  # allows a node that has halted at a log entry to learn that the entry was skipped
@@ -110,6 +114,8 @@ def up(
     Nodes that run a different release than the installed one are restarted one at a time, so the cluster stays
     available.
 
+    If DIR was created by `lastgood cluster restore --copy`, its node is started, with settings that retain its history.
+
     You can move the directory of a stopped cluster. A copy refuses to start while the original exists.
 
     --secure writes tokens to DIR/token.read, DIR/token.write and DIR/token.admin, and the CA certificate to
@@ -122,14 +128,23 @@ def up(
     local_clusters: list[LocalCluster] = []
     started_ids: dict[LocalCluster, list[str]] = {}
     try:
-        layout = list(_plan_layout((directory or state_directory()).absolute(), clusters, nodes, ports))
+        root = (directory or state_directory()).absolute()
+        restored = _find_restored_copy(root)
+        if restored and (clusters or nodes not in (None, 1)):
+            raise OptionsDiffer(f"{root} holds a restored copy, which has one node; omit --nodes and --clusters")
+        layout = list(_plan_layout(root, clusters, nodes, ports))
         if chaos and len(layout) > 1:
             raise OptionsDiffer(f"--chaos needs a single cluster, not a fleet of {len(layout)}")
         node_count = nodes or (1 if clusters else None)
         for cluster_directory, cluster_ports in layout:
             secrets_directory = local_clusters[0].folder if local_clusters else None
             cluster = _open_or_create(
-                cluster_directory, node_count, cluster_ports, secure=secure, secrets_directory=secrets_directory
+                cluster_directory,
+                node_count,
+                cluster_ports,
+                secure=secure,
+                secrets_directory=secrets_directory,
+                restored=restored,
             )
             local_clusters.append(cluster)
         for cluster in local_clusters:
@@ -167,6 +182,15 @@ def up(
         click.echo(f"console {endpoints[0]}/ui/", err=True)
     if not detach:
         _run_in_foreground(local_clusters, stop_requested)
+
+
+def _find_restored_copy(root: Path) -> RestoredCopy | None:
+    """Returns the restored copy in `root`, unless that has a local cluster. Raises OptionsDiffer for other data."""
+    if not root.is_dir() or (root / CLUSTER_FILE).exists() or clusters_in(root):
+        return None
+    from lastgood_server.tools.cli.cluster.restored_copy import inspect_directory  # This import is slow.
+
+    return inspect_directory(root)
 
 
 def _root_directory(clusters: list[LocalCluster]) -> Path:
@@ -296,7 +320,13 @@ def _install_stop_handlers() -> threading.Event:
 
 
 def _open_or_create(
-    root: Path, node_count: int | None, ports: Ports, *, secure: bool, secrets_directory: Path | None = None
+    root: Path,
+    node_count: int | None,
+    ports: Ports,
+    *,
+    secure: bool,
+    secrets_directory: Path | None = None,
+    restored: RestoredCopy | None = None,
 ) -> LocalCluster:
     """Opens or creates the cluster in `root`. Raises OptionsDiffer if the options contradict an existing cluster.
 
@@ -312,6 +342,8 @@ def _open_or_create(
             bulk_port=bulk,
             secure=secure,
             secure_like=secrets_directory,
+            restored=restored.identity if restored else None,
+            settings=restored.settings if restored else None,
         )
     cluster = LocalCluster(root)
     if secure and not is_secured(root):

@@ -15,6 +15,7 @@ from lastgood.connection.calls import none_if_not_found
 from lastgood_server.cluster.config import ID_PATTERN
 from lastgood_server.tools.cli.argument_types import Duration, ParsedArgument, accept_if
 from lastgood_server.tools.cli.client import Client, Failure, client_options
+from lastgood_server.tools.cli.cluster.endpoint_clusters import different_clusters_text
 from lastgood_server.tools.cli.cluster.history_copy import (
     CopyProgress,
     history_state,
@@ -95,7 +96,14 @@ def add(client: Client, member_id: str, raft: str, bulk: str, http: str, wait_s:
     incomplete, the command prints a warning and exits with 0.
     """
 
+    async def describe_clusters(store: lastgood.Store) -> str | None:
+        is_fleet = bool(client.cluster) or await store.fleet() is not None
+        urls = [*client.endpoints, http]
+        return await asyncio.to_thread(different_clusters_text, urls, client.cacert, is_fleet=is_fleet)
+
     async def add_and_wait(store: lastgood.Store) -> tuple[lastgood.Member, bool]:
+        if warning := await describe_clusters(store):  # The member may still join, once its directory is emptied.
+            warn(warning)
         member = await store.add_member(member_id, raft=raft, bulk=bulk, http=http)
         was_already_voter = member.role == "voter"
         deadline_s = time.monotonic() + wait_s
@@ -105,15 +113,15 @@ def add(client: Client, member_id: str, raft: str, bulk: str, http: str, wait_s:
             if current_member is None:
                 raise Failure(f"{member_id} was removed before it became a voter", code="not_found")
             member = current_member
-        if wait_s and member.role == "voter":
+        if wait_s and member.role != "voter":
+            cause = await describe_clusters(store) or "`lastgood status` shows its progress"
+            raise Failure(f"{member.id} was added, but is not yet a voter after {wait_s:g} s; {cause}", code="not_yet")
+        if wait_s:
             await _wait_for_history(store, member_id, deadline_s - time.monotonic())
         return member, was_already_voter
 
     member, was_already_voter = client.run(add_and_wait)
 
-    if wait_s and member.role != "voter":
-        text = f"{member.id} was added, but is not yet a voter after {wait_s:g} s; `lastgood status` shows its progress"
-        raise Failure(text, code="not_yet")
     state = "is a learner and is catching up; it becomes a voter automatically"
     if was_already_voter:
         state = "is already a voter; if it has lost its disk, remove it first"

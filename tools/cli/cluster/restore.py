@@ -51,10 +51,11 @@ DIRECTORY_MODE: Final = 0o700  # the data includes every secret that is stored i
 @click.option("--copy", "is_copy", is_flag=True, help="Create an independent cluster that no client switches to.")
 @json_option
 def restore(directory: Path, target: Path, cluster_id: str, is_copy: bool, as_json: bool) -> None:
-    """Create a single-member cluster from a save, with its snapshots and history.
+    """Create a single-member cluster from a cluster save, with its snapshots and history.
 
-    The save in DIR is verified and is not modified. The new cluster replaces the saved one, so clients that reach it
-    switch to it permanently. For staging or a rehearsal, use --copy. Run the command as the user that runs the node.
+    DIR is verified and is not modified. Restore on one machine only, and add the other members afterwards. The new
+    cluster replaces the saved one, so clients that reach it switch to it permanently. For staging or a rehearsal, use
+    --copy, and start the result with `lastgood up --data NEW`.
     """
     out = Output(as_json=as_json)
     system = real_system()

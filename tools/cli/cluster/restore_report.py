@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from dataclasses import dataclass
 from math import ceil
 from pathlib import Path
@@ -12,7 +13,15 @@ from lastgood_server.cluster.config import MIB, toml_value
 from lastgood_server.node.archive.retention_tiers import DAY_MS, DEFAULT_DETAIL_RETENTION_MS, TIER_RETENTION_MS
 from lastgood_server.node.log.results import UpdateInfo
 from lastgood_server.tools.cli.cluster.restore_storage import MissingHistory, RestoredState, Save
-from lastgood_server.tools.cli.output import Output, duration_text, format_count, format_moment, size_text, warn
+from lastgood_server.tools.cli.output import (
+    Output,
+    duration_text,
+    format_count,
+    format_moment,
+    shell_quote,
+    size_text,
+    warn,
+)
 
 NAMED_ITEMS_MAX: Final = 10  # in a warning; the JSON document lists all
 # Two disks of the same nominal size differ slightly, and so do the default capacities of their archives.
@@ -136,22 +145,30 @@ class RestoreReport:
             f"last saved log entry is {self.state.last_index}, written at {_local_time(self.state.last_entry_ms)}."
         )
         out.say("")
+        if self.is_copy:
+            out.paragraph("To start it on this machine, with settings that retain its history, run:")
+            out.say(f"     lastgood up --data {shell_quote(str(self.target))}")
+            out.paragraph("To run it on servers instead:")
         out.paragraph("1. Put these settings in the node's configuration file:")
         for name, value in self._settings().items():
             out.say(f"     {name} = {toml_value(value)}")
+        if os.geteuid() == 0:
+            out.paragraph("   The files belong to root. Give them to the user that runs the node:")
+            out.say(f"     chown -R lastgood: {shell_quote(str(self.target))}")
         if self.is_copy:
             out.paragraph("2. Give the node addresses, a CA and tokens of its own, and start it.")
         else:
             out.paragraph(
-                f"2. Stop all nodes of {saved_id}. Install the certificates and tokens, which are not part of a save, "
-                "and start the node."
+                f"2. Stop all nodes of {saved_id}. Install the certificates and tokens, which are not part of a "
+                "cluster save, and start the node."
             )
         out.paragraph(
             f'3. Start each other member with cluster_id = "{self.cluster_id}", join = true, the same archive settings '
-            "and an empty data directory. Then add it:"
+            "and an empty data directory; do not restore there. Then add it:"
         )
-        out.say("     lastgood members add ID --raft HOST:PORT --bulk HOST:PORT --http URL")
-        out.paragraph("4. Repeat any erasure of personal data that was made after the save.")
+        out.say("     lastgood members add ID --raft HOST:PORT --bulk HOST:PORT \\")
+        out.say("       --http URL --wait 1h")
+        out.paragraph("4. Repeat any erasure of personal data that was made after the cluster save.")
 
 
 def _enumerate(texts: list[str]) -> str:

@@ -220,6 +220,7 @@ def test_recent_save_needs_no_warning(save, target):
     result = restore(save, target)
     assert result.stderr == ""
     assert 'cluster_id = "games-2"' in result.stdout and "lastgood members add" in result.stdout
+    assert "--wait 1h" in result.stdout and "lastgood up" not in result.stdout
 
 
 def test_history_that_exceeds_the_limit_of_the_saved_cluster_is_reported(tmp_path, target):

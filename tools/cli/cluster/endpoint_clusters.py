@@ -1,0 +1,60 @@
+"""Detects addresses that belong to different clusters, as when each machine has restored its own cluster save."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from http.client import InvalidURL
+from typing import NamedTuple
+
+from lastgood.api.operation import CLUSTER
+from lastgood_server.tools.local_secrets import Secrets
+from lastgood_server.tools.probe import fetch
+
+
+class ClusterIdentity(NamedTuple):
+    """The header `Lastgood-Cluster`. A restore changes `key`, and keeps `original_key` unless it makes a copy."""
+
+    key: str
+    recovery_count: str
+    original_key: str
+    name: str
+
+
+def different_clusters_text(urls: Sequence[str], cacert: str | None, *, is_fleet: bool) -> str | None:
+    """Describes the clusters at these URLs if there are several. Nodes that do not respond are ignored.
+
+    The URLs of a fleet may belong to several clusters, but not to two that descend from the same one.
+    """
+    urls = list(dict.fromkeys(url.rstrip("/") for url in urls))
+    if len(urls) < 2:
+        return None
+    with ThreadPoolExecutor(len(urls)) as threads:
+        identities = list(threads.map(lambda url: _fetch_identity(url, cacert), urls))
+    urls_by_cluster: dict[ClusterIdentity, list[str]] = {}
+    for url, identity in zip(urls, identities, strict=True):
+        if identity is not None:
+            urls_by_cluster.setdefault(identity, []).append(url)
+    original_keys = [identity.original_key for identity in urls_by_cluster]
+    descriptions = [
+        f"{identity.name} ({identity.key}) at {' and '.join(cluster_urls)}"
+        for identity, cluster_urls in urls_by_cluster.items()
+        if not is_fleet or original_keys.count(identity.original_key) > 1
+    ]
+    if len(descriptions) < 2:
+        return None
+    return (
+        f"these addresses belong to {len(descriptions)} different clusters, which do not share writes: "
+        f"{'; '.join(descriptions)}. If each machine restored a cluster save, keep one and empty the data directories "
+        "of the others; see docs/cluster-saves.md#several-machines-were-restored"
+    )
+
+
+def _fetch_identity(url: str, cacert: str | None) -> ClusterIdentity | None:
+    """Returns None if the node does not respond or has not joined a cluster yet. No token is sent."""
+    try:
+        response = fetch(url, "/healthz", trust=Secrets(cacert), headers={CLUSTER: "?"})
+    except (ValueError, InvalidURL):  # The cluster reports an invalid address of a new member.
+        return None
+    fields = [] if response is None else response.headers.get(CLUSTER, "").split(" ", 3)
+    return ClusterIdentity(*fields) if len(fields) == len(ClusterIdentity._fields) else None
