@@ -8,8 +8,9 @@ from http.client import InvalidURL
 from typing import NamedTuple
 
 from lastgood.api.operation import CLUSTER
+from lastgood_server.tools.cli.client import Client
 from lastgood_server.tools.local_secrets import Secrets
-from lastgood_server.tools.probe import fetch
+from lastgood_server.tools.probe import PROBE_TIMEOUT_S, fetch
 
 
 class ClusterIdentity(NamedTuple):
@@ -21,7 +22,7 @@ class ClusterIdentity(NamedTuple):
     name: str
 
 
-def different_clusters_text(urls: Sequence[str], cacert: str | None, *, is_fleet: bool) -> str | None:
+def different_clusters_text(client: Client, urls: Sequence[str], *, is_fleet: bool) -> str | None:
     """Describes the clusters at these URLs if there are several. Nodes that do not respond are ignored.
 
     The URLs of a fleet may belong to several clusters, but not to two that descend from the same one.
@@ -30,7 +31,7 @@ def different_clusters_text(urls: Sequence[str], cacert: str | None, *, is_fleet
     if len(urls) < 2:
         return None
     with ThreadPoolExecutor(len(urls)) as threads:
-        identities = list(threads.map(lambda url: _fetch_identity(url, cacert), urls))
+        identities = list(threads.map(lambda url: _fetch_identity(client, url), urls))
     urls_by_cluster: dict[ClusterIdentity, list[str]] = {}
     for url, identity in zip(urls, identities, strict=True):
         if identity is not None:
@@ -50,10 +51,11 @@ def different_clusters_text(urls: Sequence[str], cacert: str | None, *, is_fleet
     )
 
 
-def _fetch_identity(url: str, cacert: str | None) -> ClusterIdentity | None:
+def _fetch_identity(client: Client, url: str) -> ClusterIdentity | None:
     """Returns None if the node does not respond or has not joined a cluster yet. No token is sent."""
+    timeout_s = min(client.timeout_s, PROBE_TIMEOUT_S)
     try:
-        response = fetch(url, "/healthz", trust=Secrets(cacert), headers={CLUSTER: "?"})
+        response = fetch(url, "/healthz", trust=Secrets(client.cacert), timeout_s=timeout_s, headers={CLUSTER: "?"})
     except (ValueError, InvalidURL):  # The cluster reports an invalid address of a new member.
         return None
     fields = [] if response is None else response.headers.get(CLUSTER, "").split(" ", 3)

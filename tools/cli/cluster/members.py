@@ -99,7 +99,7 @@ def add(client: Client, member_id: str, raft: str, bulk: str, http: str, wait_s:
     async def describe_clusters(store: lastgood.Store) -> str | None:
         is_fleet = bool(client.cluster) or await store.fleet() is not None
         urls = [*client.endpoints, http]
-        return await asyncio.to_thread(different_clusters_text, urls, client.cacert, is_fleet=is_fleet)
+        return await asyncio.to_thread(different_clusters_text, client, urls, is_fleet=is_fleet)
 
     async def add_and_wait(store: lastgood.Store) -> tuple[lastgood.Member, bool]:
         if warning := await describe_clusters(store):  # The member may still join, once its directory is emptied.

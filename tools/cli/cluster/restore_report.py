@@ -116,9 +116,9 @@ class RestoreReport:
             retention_days = min(ceil((age_ms + limits.changes_ms) / DAY_MS), TIER_RETENTION_MS[-1] // DAY_MS)
             erasure_advice = "" if limits.age_ms_max is None else ", and omit archive_age_ms_max, which erases history"
             warnings.append(
-                f"the save is {duration_text(age_ms / 1000)} old, and history ages by the clock: once the node starts, "
-                f"it thins the changes that are older than {duration_text(limits.changes_ms / 1000)}. To keep them, "
-                f'first set archive_changes_ms = "{retention_days}d"{erasure_advice}'
+                f"the cluster save is {duration_text(age_ms / 1000)} old, and history ages by the clock: once the node "
+                f"starts, it thins the changes that are older than {duration_text(limits.changes_ms / 1000)}. To keep "
+                f'them, first set archive_changes_ms = "{retention_days}d"{erasure_advice}'
             )
         return warnings
 
@@ -126,8 +126,8 @@ class RestoreReport:
         warnings = []
         if expired_updates := self.state.expired_updates:
             warnings.append(
-                "these updates were open in the save and have been rolled back because their deadlines have passed, "
-                f"even if they were confirmed after the save: {_enumerate([*map(_update_text, expired_updates)])}"
+                "these updates were open in the cluster save and have been rolled back because their deadlines have "
+                f"passed, even if they were confirmed later: {_enumerate([*map(_update_text, expired_updates)])}"
             )
         if open_updates := self.state.open_updates:
             warnings.append(
