@@ -22,20 +22,22 @@ class ClusterIdentity(NamedTuple):
     name: str
 
 
-def different_clusters_text(client: Client, urls: Sequence[str], *, is_fleet: bool) -> str | None:
-    """Describes the clusters at these URLs if there are several. Nodes that do not respond are ignored.
-
-    The URLs of a fleet may belong to several clusters, but not to two that descend from the same one.
-    """
+def group_by_cluster(client: Client, urls: Sequence[str]) -> dict[ClusterIdentity, list[str]]:
+    """Returns the URLs of each cluster, omitting nodes that do not respond. A single URL is not queried."""
     urls = list(dict.fromkeys(url.rstrip("/") for url in urls))
     if len(urls) < 2:
-        return None
+        return {}
     with ThreadPoolExecutor(len(urls)) as threads:
         identities = list(threads.map(lambda url: _fetch_identity(client, url), urls))
     urls_by_cluster: dict[ClusterIdentity, list[str]] = {}
     for url, identity in zip(urls, identities, strict=True):
         if identity is not None:
             urls_by_cluster.setdefault(identity, []).append(url)
+    return urls_by_cluster
+
+
+def different_clusters_text(urls_by_cluster: dict[ClusterIdentity, list[str]], *, is_fleet: bool) -> str | None:
+    """Describes the clusters if there are several. In a fleet, only those that descend from the same one count."""
     original_keys = [identity.original_key for identity in urls_by_cluster]
     descriptions = [
         f"{identity.name} ({identity.key}) at {' and '.join(cluster_urls)}"

@@ -15,7 +15,7 @@ from lastgood.connection.calls import none_if_not_found
 from lastgood_server.cluster.config import ID_PATTERN
 from lastgood_server.tools.cli.argument_types import Duration, ParsedArgument, accept_if
 from lastgood_server.tools.cli.client import Client, Failure, client_options
-from lastgood_server.tools.cli.cluster.endpoint_clusters import different_clusters_text
+from lastgood_server.tools.cli.cluster.endpoint_clusters import different_clusters_text, group_by_cluster
 from lastgood_server.tools.cli.cluster.history_copy import (
     CopyProgress,
     history_state,
@@ -97,9 +97,11 @@ def add(client: Client, member_id: str, raft: str, bulk: str, http: str, wait_s:
     """
 
     async def describe_clusters(store: lastgood.Store) -> str | None:
+        urls_by_cluster = await asyncio.to_thread(group_by_cluster, client, [*client.endpoints, http])
+        if len(urls_by_cluster) < 2:
+            return None
         is_fleet = bool(client.cluster) or await store.fleet() is not None
-        urls = [*client.endpoints, http]
-        return await asyncio.to_thread(different_clusters_text, client, urls, is_fleet=is_fleet)
+        return different_clusters_text(urls_by_cluster, is_fleet=is_fleet)
 
     async def add_and_wait(store: lastgood.Store) -> tuple[lastgood.Member, bool]:
         if warning := await describe_clusters(store):  # The member may still join, once its directory is emptied.

@@ -9,7 +9,6 @@ import pytest
 from lastgood_server.tools.cli.cluster import history_copy, members
 from tests.unit.sdk.fake_cluster import Refuse
 
-ADD = ("members", "add", "n2", "--raft", "a:1", "--bulk", "a:2", "--http", "http://a:3", "--wait")
 COMPLETE = {"state": "complete"}
 
 
@@ -38,36 +37,42 @@ def reports(cluster, monkeypatch):
     return install
 
 
+@pytest.fixture
+def add(url):
+    """The command contacts the new member's URL, so that is the fake cluster's."""
+    return "members", "add", "n2", "--raft", "a:1", "--bulk", "a:2", "--http", url, "--wait"
+
+
 def copying(sizes):
     return ({"state": "copying", "gaps": 1, "copied_bytes": size} for size in sizes)
 
 
-@pytest.mark.parametrize("words", [(*ADD, "1h"), ("members", "remove", "n1")])
-def test_progressing_copy_is_awaited(run, reports, words):
+@pytest.mark.parametrize("is_adding", [True, False])
+def test_progressing_copy_is_awaited(run, reports, add, is_adding):
     new = reports([*copying(range(5)), COMPLETE])
-    done = run(*words)
+    done = run(*add, "1h") if is_adding else run("members", "remove", "n1")
     assert (done.code, new["history"]) == (0, COMPLETE) and "warning" not in done.err
 
 
-def test_add_succeeds_if_the_copy_outlasts_the_timeout(run, reports):
+def test_add_succeeds_if_the_copy_outlasts_the_timeout(run, reports, add):
     reports(copying(count()))
-    done = run(*ADD, "0.1")
+    done = run(*add, "0.1")
     assert done.code == 0 and "warning: n2: history is" in done.err
 
 
-def test_stalled_copy_is_not_awaited(run, reports, monkeypatch):
+def test_stalled_copy_is_not_awaited(run, reports, add, monkeypatch):
     monkeypatch.setattr(history_copy, "STALL_S", 0.05)
     reports(copying([7]))
-    assert run(*ADD, "1h").code == 0
+    assert run(*add, "1h").code == 0
     assert run("members", "remove", "n1").code == 1
     forced = run("members", "remove", "n1", "--force")
     assert forced.code == 0 and "may be lost" in forced.err
 
 
 @pytest.mark.parametrize("state", [None, "disabled", "full", "waiting", "unavailable"])
-def test_member_that_does_not_copy_is_not_awaited(run, reports, state):
+def test_member_that_does_not_copy_is_not_awaited(run, reports, add, state):
     new = reports([state and {"state": state}] * 2 + [COMPLETE])
-    added, removed = run(*ADD, "1h"), run("members", "remove", "n1")
+    added, removed = run(*add, "1h"), run("members", "remove", "n1")
     assert (added.code, removed.code) == (0, 0) and new["history"] != COMPLETE
     assert ("warning" in added.err) == (state not in (None, "disabled")) and "may be lost" in removed.err
 

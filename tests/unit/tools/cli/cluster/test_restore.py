@@ -10,7 +10,6 @@ import sqlite3
 import subprocess
 import sys
 from contextlib import closing
-from dataclasses import replace
 from datetime import datetime
 from pathlib import Path
 
@@ -23,17 +22,15 @@ from lastgood.api.operation import FLEET_MAP
 from lastgood_server.cluster import identity as identities
 from lastgood_server.cluster.answer import rfc3339
 from lastgood_server.cluster.config import NodeConfig
-from lastgood_server.cluster.storage.directory_lock import DirectoryLock
 from lastgood_server.cluster.storage.node_storage import open_node
-from lastgood_server.cluster.storage.save_marker import ArchiveLimits, SaveMarker, is_save, read_marker, write_marker
+from lastgood_server.cluster.storage.save_marker import ArchiveLimits, is_save, read_marker, write_marker
 from lastgood_server.cluster.storage.startup_errors import FolderDamaged
-from lastgood_server.cluster.system import real_system, wall_ms
+from lastgood_server.cluster.system import real_system
 from lastgood_server.node.archive.gaps import Gap, GapKind
 from lastgood_server.node.archive.retention_tiers import DAY_MS, DEFAULT_DETAIL_RETENTION_MS
 from lastgood_server.node.archive.runs import ChangesDatabase
 from lastgood_server.node.log import commands as ops
-from lastgood_server.node.log.levels import THIS_BUILD
-from lastgood_server.node.log.members import Configuration, MemberRecord
+from lastgood_server.node.log.members import MemberRecord
 from lastgood_server.node.tables.lineage import RECOVERY_COUNTER_JUMP, recovery_count
 from lastgood_server.tools.cli.cluster import restore as restore_command
 from lastgood_server.tools.cli.cluster import restore_storage
@@ -41,10 +38,8 @@ from lastgood_server.tools.cli.cluster.offline_node import OfflineNode
 from lastgood_server.tools.cli.main import cli
 from lastgood_server.wal.disk import RealDisk
 from tests.tiers import slow_after
+from tests.unit.tools.cli.cluster.restoring import ARCHIVE, SIZES, STEP_MS, files_of, make_save, restore
 
-ARCHIVE = ArchiveLimits(capacity_bytes=16 << 20, changes_ms=DEFAULT_DETAIL_RETENTION_MS)
-STEP_MS = 5_000
-SIZES = {"small": 300, "large": 600_000}
 HOLD_LOCK = """
 import sys
 from lastgood_server.cluster.storage.directory_lock import DirectoryLock
@@ -52,52 +47,6 @@ lock = DirectoryLock.take(sys.argv[1])
 print(flush=True)
 sys.stdin.read()
 """
-
-
-def make_save(directory, *last_operations, age_ms=3_600_000, archive=ARCHIVE):
-    """Saves a cluster whose last writes are not archived. Returns the (space, time, content) of each write."""
-    clock_ms = [wall_ms() - age_ms]
-    system = replace(real_system(), wall_ms=lambda: clock_ms[0])
-    identity = identities.load_or_create(system.disk, str(directory), cluster_id="games", node_id="n2")
-    members = tuple(
-        MemberRecord(name, name * 4, f"{name}:1", f"{name}:2", f"http://{name}", since=1) for name in ("n1", "n2")
-    )
-    rng = random.Random(1)
-    history = []
-
-    def write_all(node):
-        for name, size in SIZES.items():
-            clock_ms[0] += STEP_MS
-            node.apply([ops.Tx(name, [(rng.randrange(size - 40), rng.randbytes(40))], size=size)])
-            history.append((name, clock_ms[0], bytes(node.machine.read(name, 0, None).data)))
-
-    async def build():
-        with closing(OfflineNode(system, str(directory), identity)) as node:
-            node.apply([ops.InitCluster("games", {"n1": "n1" * 4}), ops.RaiseLevel(THIS_BUILD)])
-            node.apply([ops.Configure(Configuration(1, members))])
-            node.apply([ops.CreateSpaceOp(name) for name in SIZES])
-            write_all(node)
-            node.apply([ops.TakeSnapshotsOp(prefix="", label="good")])
-            if archive.capacity_bytes:
-                await node.archive_changes()
-            write_all(node)
-            write_all(node)
-            clock_ms[0] += STEP_MS
-            node.apply(last_operations)
-            await node.checkpoint()
-            return node.machine.registry.cluster_key, node.machine.applied_index
-
-    key, index = asyncio.run(build())
-    DirectoryLock.take(directory).release()
-    marker = SaveMarker(cluster_key=key, archive=archive, completed_index=index, completed_ms=clock_ms[0])
-    write_marker(system.disk, str(directory), marker)
-    return history
-
-
-def restore(save, target, *options, name="games-2", code=0):
-    result = CliRunner().invoke(cli, ["cluster", "restore", str(save), "--data", str(target), "--as", name, *options])
-    assert result.exit_code == code, (result.output, result.exception)
-    return result
 
 
 def examine(directory, query):
@@ -117,10 +66,6 @@ def registry_of(directory):
         return node.machine.registry
 
     return examine(directory, registry)
-
-
-def files_of(directory):
-    return {path: (path.stat().st_mtime_ns, path.is_file() and path.read_bytes()) for path in directory.rglob("*")}
 
 
 @pytest.fixture

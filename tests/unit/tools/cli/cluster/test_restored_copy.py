@@ -17,7 +17,7 @@ from lastgood_server.node.archive.retention_tiers import DAY_MS
 from lastgood_server.tools.local import LocalCluster, free_ports
 from lastgood_server.tools.localfiles import CLUSTER_FILE
 from lastgood_server.wal.disk import RealDisk
-from tests.unit.tools.cli.cluster.test_restore import files_of, make_save, restore
+from tests.unit.tools.cli.cluster.restoring import files_of, make_save, restore
 
 
 @pytest.fixture(autouse=True)
