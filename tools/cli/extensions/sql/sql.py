@@ -166,7 +166,7 @@ def _statement_failure(error: ScriptFailed, is_script: bool, local: bool) -> Fai
     cause = _to_failure(error.__cause__ or error, local)
     was_rolled_back = error.__cause__ is not None and isinstance(error.__cause__.__cause__, lastgood.StaleEpoch)
     text = "the database was rolled back during execution" if was_rolled_back else cause.message
-    if is_script:
+    if is_script and error.line:  # Reading the first statement can fail too.
         text = f"line {error.line}: {text}"
     if was_rolled_back:
         error.committed_line = 0
