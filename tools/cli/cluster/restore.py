@@ -62,7 +62,7 @@ def restore(directory: Path, target: Path, cluster_id: str, is_copy: bool, as_js
     directory = directory.resolve()
     target = target.resolve()
     if target.is_relative_to(directory):
-        raise click.UsageError(f"--data {target} is inside the save {directory}, which must not be modified")
+        raise click.UsageError(f"--data {target} is inside the cluster save {directory}, which must not change")
     try:
         with open_save(directory) as save:
             _check_request(save, cluster_id, is_copy=is_copy)
@@ -132,13 +132,15 @@ def _require_disk_space(system: System, save: Save, target: Path) -> None:
     needed_bytes = sum(save.files.values())
     free_bytes = system.disk.free_bytes(str(target))
     if free_bytes < needed_bytes:
-        raise Failure(f"the save has {size_text(needed_bytes)}, but only {size_text(free_bytes)} are free in {target}")
+        raise Failure(
+            f"the cluster save has {size_text(needed_bytes)}, but only {size_text(free_bytes)} are free in {target}"
+        )
 
 
 def _corrupt_save_failure(directory: Path, target: Path, damages: list[Corrupt]) -> Failure:
     """The corruption was found in the copy, but the message names the file of the save."""
     first_damage = str(damages[0]).replace(f"{target}/", f"{directory}/")
     return Failure(
-        f"the save is corrupt in {format_count(len(damages), 'place')}, so nothing was restored: {first_damage}. "
-        "Restore an earlier copy of the save"
+        f"the cluster save is corrupt in {format_count(len(damages), 'place')}, so nothing was restored: "
+        f"{first_damage}. Restore an earlier copy of it"
     )

@@ -97,7 +97,9 @@ class RestoreReport:
         limits = self.save.marker.archive
         if missing_history := self.state.missing_history:
             spaces = format_count(len(missing_history), "space")
-            warnings.append(f"the save lacks history of {spaces}: {_enumerate([*map(_gap_text, missing_history)])}")
+            warnings.append(
+                f"the cluster save lacks history of {spaces}: {_enumerate([*map(_gap_text, missing_history)])}"
+            )
         if self._has_smaller_archive:
             warnings.append(
                 f"on this disk, the archive is limited to {size_text(self.default_archive_bytes)} by default, but the "

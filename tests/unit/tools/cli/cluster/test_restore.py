@@ -158,7 +158,7 @@ def test_missing_history_is_reported(save, target):
     result = restore(save, target, "--json")
     expected = {"space": "small", "since": rfc3339(1_000), "until": rfc3339(9_000)}
     assert json.loads(result.stdout)["missing_history"] == [expected]
-    assert "the save lacks history of 1 space: small (from " in result.stderr
+    assert "the cluster save lacks history of 1 space: small (from " in result.stderr
 
 
 def test_recent_save_needs_no_warning(save, target):
@@ -200,7 +200,7 @@ def test_corrupt_save_is_refused_and_leaves_nothing(save, target, pattern, fault
             with path.open("r+b") as file:
                 file.write(b"\xa5" * min(path.stat().st_size, 1 << 20))
     message = restore(save, target, code=1).stderr
-    assert "the save is corrupt" in message and str(save) in message and str(target) not in message
+    assert "the cluster save is corrupt" in message and str(save) in message and str(target) not in message
     assert not target.exists()
 
 
@@ -208,7 +208,7 @@ def test_invalid_requests_change_nothing(save, target, tmp_path):
     assert "is not a cluster save" in restore(tmp_path, tmp_path.parent / "elsewhere", code=1).stderr
     assert "ID of the saved cluster" in restore(save, target, name="games", code=2).stderr
     assert "not a valid ID" in restore(save, target, name="a b", code=2).stderr
-    assert "inside the save" in restore(save, save / "new", code=2).stderr
+    assert "inside the cluster save" in restore(save, save / "new", code=2).stderr
     with subprocess.Popen([sys.executable, "-c", HOLD_LOCK, save], stdin=-1, stdout=-1) as running_save:
         running_save.stdout.readline()
         assert f"in use by process {running_save.pid}" in restore(save, target, code=1).stderr
