@@ -124,9 +124,7 @@ def _undone_groups(
     if not around_rollback:
         return changed_by_undo
     before_rollback, after_rollback = around_rollback
-    changed_by_rollback = judge.differing_groups(before_rollback, after_rollback, groups)
-    still_rolled_back = judge.differing_groups(before_rollback, after_undo, changed_by_rollback)
-    return changed_by_undo | (changed_by_rollback - still_rolled_back)
+    return changed_by_undo | judge.reverted_groups(before_rollback, after_rollback, after_undo, groups)
 
 
 def condense_steps(job: SpaceSearchJob, waypoints: dict[int, bytes]) -> list[SearchStep]:

@@ -80,6 +80,14 @@ async def test_undo_that_finds_the_damage_again_cancels_the_rollback(leader, und
     assert gold_of(leader) == {"ann": 5_000, "bob": 2}
 
 
+async def test_rollback_of_a_wider_path_ignores_a_rollback_whose_undo_changed_nothing(leader) -> None:
+    _, undo = await roll_back_too_far(leader)
+    await play(leader, ann=-1, bob=70)
+    await leader.ask(to=undo)
+    await leader.ask(where=GOLD["where"], only="players")
+    assert gold_of(leader)["ann"] == 5_000
+
+
 async def test_undo_by_name_that_finds_the_same_state_cancels_the_rollback(leader) -> None:
     await play(leader, ann=100)
     too_early = pause(leader)
