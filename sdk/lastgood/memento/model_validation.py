@@ -8,15 +8,17 @@ loses is just as stable, so each changed field must also have reached the valida
 from __future__ import annotations
 
 import dataclasses
-from datetime import date, time
+from datetime import date, datetime, time, timedelta
 from enum import Enum
-from typing import Any
+from typing import Any, Final
 
 from lastgood.memento.diagnostics import find_differences
 from lastgood.memento.frame import Unsavable
 from lastgood.memento.mirrors import is_model
 from lastgood.memento.model_warnings import warn_of_bytes, warn_of_two_names
 from lastgood.memento.models import PLAIN_TYPES, accepted_names, has_validators, leaves, saved_form, to_plain
+
+VALIDATION_INTERVAL_MAX: Final = timedelta(minutes=1)  # the clock advances less than this between two validations
 
 
 def load_model(cls: Any, data: Any) -> Any:
@@ -82,7 +84,9 @@ def _validate(model: Any) -> tuple[Any, Any]:
     if type(loaded) is type(model) and not lost_names and model.model_extra == loaded.model_extra:
         data = to_plain(loaded)
         second_differences = find_differences(loaded, _reload(type(model), data), name, is_exact=False)
-        difference = next((item for item in second_differences if not _are_times(item.saved, item.loaded)), None)
+        difference = next(
+            (item for item in second_differences if not _are_clock_readings(item.saved, item.loaded)), None
+        )
     elif lost_names:
         field = lost_names[0]
         values = getattr(model, field), getattr(loaded, field)
@@ -99,8 +103,13 @@ def _reload(cls: Any, data: Any) -> Any:
         raise Unsavable(f"this {cls.__name__} could not be loaded again: {error}") from error
 
 
-def _are_times(*values: Any) -> bool:
-    return all(isinstance(value, date | time) for value in values)
+def _are_clock_readings(first: Any, second: Any) -> bool:
+    """Returns False for a time that each validation shifts, because every load and save would move it further."""
+    if isinstance(first, time) and isinstance(second, time):
+        first, second = datetime.combine(date.min, first), datetime.combine(date.min, second)
+    if not isinstance(first, datetime) or not isinstance(second, datetime):
+        return False
+    return (first.tzinfo is None) == (second.tzinfo is None) and abs(second - first) < VALIDATION_INTERVAL_MAX
 
 
 def _changed_fields(model: Any, loaded: Any) -> list[str]:

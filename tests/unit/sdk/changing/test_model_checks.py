@@ -189,6 +189,20 @@ def test_change_saves_a_value_that_a_validator_set_during_the_load():
     assert change(as_json({"day": "2026-01-01"}), Visit) == as_json({"day": "2027-01-02"})
 
 
+@pytest.mark.parametrize("start", [START, START.date()])
+def test_validator_that_shifts_a_time_on_every_load_is_refused(start):
+    class Licence(BaseModel):
+        expires: type(start)
+
+        @field_validator("expires")
+        @classmethod
+        def extend(cls, expires):
+            return expires + timedelta(days=30)
+
+    with pytest.raises(Unsavable, match="expires"):
+        pack_anything(Licence(expires=start))
+
+
 class SpecialLine(Line):
     discount: int = 1
 
