@@ -11,7 +11,10 @@ from lastgood.answers import RepairedSpace as RepairedSpace
 from lastgood.errors import LastgoodError
 
 RepairProgressCallback: TypeAlias = Callable[[str, int, int], object]
-"""A callback that receives the phase (`checked` or `saved`), the number of spaces that completed it, and the total."""
+"""A callback that receives the phase (`checked` or `saved`), the number of spaces that completed it, and the total.
+
+With `step_fields`, the phase can also be `checked with whole steps`.
+"""
 
 
 class Leave(Exception):

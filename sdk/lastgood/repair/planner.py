@@ -22,6 +22,7 @@ from lastgood.repair.saved import SavedState
 from lastgood.repair.schemas import schema_source
 from lastgood.repair.script_runners import ScriptRunner
 from lastgood.repair.spool import Spool
+from lastgood.repair.step_sample import StepSample
 from lastgood.repair.versions import find_rollback_targets
 from lastgood.repair.window import RepairOptions, RepairWindow, VersionSpan
 from lastgood.states.fields import is_same
@@ -31,7 +32,7 @@ from lastgood.states.fields import is_same
 class RepairPlanner:
     window: RepairWindow
     options: RepairOptions
-    step_fields: str  # comma-separated; empty for whole steps
+    sample: StepSample
     runner: ScriptRunner
     spool: Spool
     caveats: Caveats
@@ -51,12 +52,14 @@ class RepairPlanner:
                 self._record_thinning(space.name)
         if not span.has_changed:
             return None
-        plan = await self._read_plan(space, info, span, self.step_fields)
-        if self.step_fields:
-            plan.with_whole_steps = partial(self._read_plan, space, info, span, "")
+        plan = await self._read_plan(space, info, span, self.sample)
+        if self.sample.fields:
+            plan.with_whole_steps = partial(self._read_plan, space, info, span, StepSample())
         return plan
 
-    async def _read_plan(self, space: RepairHandle, info: SpaceInfo, span: VersionSpan, step_fields: str) -> ChangePlan:
+    async def _read_plan(
+        self, space: RepairHandle, info: SpaceInfo, span: VersionSpan, sample: StepSample
+    ) -> ChangePlan:
         # The plan must not refer to the span, which contains entire states.
         check_rollbacks = partial(self._check_rollbacks, span.before.lvc_in_current_space if span.before else 0)
         await check_rollbacks(space)
@@ -67,7 +70,7 @@ class RepairPlanner:
             span.after,
             span.predecessors,
             steps=self._wants_steps,
-            step_fields=step_fields,
+            sample=sample,
         )
         if history.is_thinned:
             self._record_thinning(space.name)
@@ -103,8 +106,8 @@ def _prepare_transform(
         try:
             response = await runner(history.space, input_pieces())
         except Exception as error:
-            if history.step_fields:
-                error.add_note(f"the steps contained only these fields: {history.step_fields}")
+            if history.sample.fields:
+                error.add_note(f"the steps contained only these fields: {history.sample.fields}")
             raise
         try:
             value = restore_types(response, [now, *states], input_pieces)

@@ -9,7 +9,13 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Any, Final
 
+import msgspec
+
+from lastgood.memento import exact
+from lastgood.names import to_json_pointer
 from lastgood.states.differences import diff_fields
+from lastgood.states.fields import split_pointer
+from lastgood.states.selection import has_field, split_fields
 
 CHANGED_SPACES_MAX: Final = 2  # spaces that the script changes when it has only the selected fields
 UNCHANGED_SPACES_MAX: Final = 8
@@ -17,10 +23,20 @@ COMPARED_CHANGES_MAX: Final = 10_000
 
 
 class StepSample:
-    def __init__(self) -> None:
+    def __init__(self, fields: str = "") -> None:
+        self.fields = fields  # comma-separated; empty for whole steps
+        self.unseen_paths = split_fields(fields) if fields else []  # no step has had these so far
         self._counts = Counter[bool]()  # by whether the script changed the space
         self._uncompared_names: list[str] = []
         self._takes_all = False
+
+    def observe(self, state_json: msgspec.Raw) -> None:
+        """Records which of the selected paths the state of a step has."""
+        if self.unseen_paths:
+            state = exact.decode(state_json)
+            self.unseen_paths = [
+                path for path in self.unseen_paths if not has_field(state, split_pointer(to_json_pointer(path)))
+            ]
 
     def take(self, name: str, *, is_changed: bool) -> bool:
         """Returns whether a space must be compared."""
@@ -31,9 +47,12 @@ class StepSample:
         self._uncompared_names.append(name)
         return False
 
-    def extend_if_nothing_changed(self) -> Sequence[str]:
-        """Returns the spaces to check again. A sample cannot confirm that there is nothing to repair."""
-        self._takes_all = not self._counts[True]
+    def extend_if_suspicious(self, *, has_earlier_changes: bool) -> Sequence[str]:
+        """Returns the spaces to check again.
+
+        A sample cannot confirm that there is nothing to repair, or that a path without any match is spelled correctly.
+        """
+        self._takes_all = bool(self.unseen_paths) or not (self._counts[True] or has_earlier_changes)
         return sorted(self._uncompared_names) if self._takes_all else ()
 
 

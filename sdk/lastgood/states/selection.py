@@ -16,6 +16,20 @@ FIELDS_CHARS_MAX: Final = 1_024
 DEPTH_MAX: Final = 32
 
 
+def split_fields(fields: str) -> list[str]:
+    return [path.strip().rstrip("/") for path in fields.split(",")]
+
+
+def has_field(value: Any, names: Sequence[str]) -> bool:
+    """Returns whether a JSON value has anything at a path. A list counts as having every index and item name."""
+    if not names or (isinstance(value, list) and names[0] != "*"):
+        return True
+    if names[0] != "*":
+        return isinstance(value, dict) and names[0] in value and has_field(value[names[0]], names[1:])
+    members = value.values() if isinstance(value, dict) else value if isinstance(value, list) else ()
+    return any(has_field(member, names[1:]) for member in members)
+
+
 class Selection:
     """The selected parts of one value. Without `children`, the whole value is selected."""
 
@@ -36,7 +50,7 @@ class Selection:
         """Parses comma-separated paths. Raises ValueError."""
         if len(fields) > FIELDS_CHARS_MAX:
             raise ValueError(f"the list of fields has {len(fields):,} characters; the limit is {FIELDS_CHARS_MAX:,}")
-        paths = [split_pointer(to_json_pointer(path.strip().rstrip("/"))) for path in fields.split(",")]
+        paths = [split_pointer(to_json_pointer(path)) for path in split_fields(fields)]
         if not all(paths):
             raise ValueError(f"the list of fields {fields!r:.80} has an empty path; write it like 'gold,players/*/hp'")
         if (depth := max(map(len, paths))) > DEPTH_MAX:

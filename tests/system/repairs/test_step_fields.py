@@ -94,6 +94,20 @@ async def test_wrong_selection_is_not_reported_as_nothing_to_repair(store, damag
     assert await scene.gold() == [100] * 24
 
 
+async def test_misspelled_field_is_found_even_if_the_sample_does_not_need_it(store):
+    scene = await scene_with_bonus(store, 24, slice(9, 10))
+
+    def function(case):
+        return deduct_bonus(case) | {"is_repaired": True}
+
+    with pytest.raises(lastgood.RepairFailed, match="gives another value at /gold"):
+        await scene.repair(function, step_fields="gold,bonsu")
+    assert await scene.gold() == [100] * 24
+    result = await scene.repair(function, step_fields="bonus,gems/*")
+    assert result.warnings == ["no step has gems/*, so all spaces were also checked with whole steps"]
+    assert sorted(await scene.gold()) == [93, *[100] * 23]
+
+
 async def test_selection_that_hides_a_reason_to_skip_stops_the_repair(store):
     scene = await scene_with_bonus(store, 2, slice(None))
 
