@@ -57,7 +57,15 @@ from lastgood_server.node.undo.record import BlobPieces
 from lastgood_server.node.undo.window import Blob, UndoBook
 from lastgood_server.wal.checks import Corrupt
 from lastgood_server.wal.disk import Disk, File, read_or_empty
-from lastgood_server.wal.frame import FRAME_HEADER_BYTES, LogKind, SegmentHeader, read_payload, unpack_segment_header
+from lastgood_server.wal.frame import (
+    FRAME_HEADER_BYTES,
+    LogKind,
+    RecordKind,
+    SegmentHeader,
+    read_payload,
+    unpack_segment_header,
+)
+from lastgood_server.wal.frame import U64_PAIR as ENTRY_HEADER  # index and term
 from lastgood_server.wal.segments import SUFFIX, SegmentScan, TornTail, require_full_length
 from lastgood_server.wal.undo_log import UndoConfig, UndoLog
 
@@ -70,6 +78,7 @@ class VerifyReport(ScrubReport):
     """The result of an offline check. The data is intact if `damages` is empty, even with a torn tail."""
 
     checkpoint_index: int = 0
+    journal_index: int = 0  # that of the entry which was written last
     torn: TornTail | None = None  # an incomplete write at the end of the journal
     leaves: int = 0
     spaces: int = 0
@@ -345,6 +354,8 @@ def _verify_segment(
         for frame in scan:
             report.journal_frames += 1
             report.journal_bytes += FRAME_HEADER_BYTES + len(frame.payload)
+            if frame.header.kind == RecordKind.ENTRY and len(frame.payload) >= ENTRY_HEADER.size:
+                report.journal_index, _ = ENTRY_HEADER.unpack_from(frame.payload)
         if is_last:
             try:
                 report.torn = scan.find_torn_tail()

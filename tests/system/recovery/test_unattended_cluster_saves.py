@@ -219,6 +219,19 @@ def test_history_that_is_newer_than_the_state_is_reported_and_omitted(started, t
             assert store.get("room", at="version:1") == {"gold": 1}
 
 
+def test_journal_that_is_newer_than_the_state_is_reported(started, tmp_path):
+    cluster = started()
+    directory = tmp_path / "save"
+    with connect(cluster) as store:
+        save(cluster, directory)
+        mixture = shutil.copytree(directory, tmp_path / "mixture", ignore=shutil.ignore_patterns("journal"))
+        store.put("room", {"gold": 2})
+        save(cluster, directory)
+    shutil.copytree(directory / "journal", mixture / "journal")
+    (report,) = User(cluster, tmp_path).json("verify", mixture, code=1)["nodes"]
+    assert [Path(damage["path"]).name for damage in report["damages"]] == ["journal"]
+
+
 def test_completed_cluster_save_is_shown_after_restarts_and_by_a_member_that_missed_it(started, tmp_path):
     cluster = started(nodes=3, secure=True)
     secrets = cluster.trust()

@@ -18,6 +18,7 @@ from lastgood.connection.calls import LISTING_LIMIT_MAX, none_if_not_found
 from lastgood.memento import exact
 from lastgood.names import to_json_pointer
 from lastgood.requests import LogState
+from lastgood.states.differences import diff_fields
 from lastgood.watch.versions import RETRY_DELAY_S
 from lastgood_server.tools.cli.argument_types import SPACE_AT, Integer
 from lastgood_server.tools.cli.client import Client, client_options
@@ -30,12 +31,13 @@ from lastgood_server.tools.cli.output import (
     truncate_text,
     warn,
 )
-from lastgood_server.tools.cli.states.state import change_text, fetch_diff, moment_hint, short_json
+from lastgood_server.tools.cli.states.state import change_text, moment_hint, short_json
 
 LOGGED_FIELDS_MAX: Final = 20  # for each save
 _EMPTY: Final = FieldValue(0, None)  # a space before its first save
 _SDK_TX_ID: Final = re.compile("[0-9a-f]{16}-[0-9]+")  # the ID that the SDK generates for a save
 _DEFAULT_TX_ID: Final = re.compile("[0-9]+-[0-9]+")  # the ID of a transaction that its program did not name
+_decode_changes: Final = exact.decoder(list[FieldChange])
 
 
 @click.command(
@@ -83,7 +85,7 @@ def log(client: Client, space: tuple[str, str | None], path: str, limit: int | N
             if not shows_differences:
                 client.out.line(entry, _log_line(client.out, entry, short_json(entry.value)))
             elif newer is not None:
-                await _print_save(client.out, store, name, entry, newer)
+                _print_save(client.out, name, entry, newer)
             newer = entry
             count += 1
             has_value |= entry.value is not msgspec.UNSET
@@ -114,13 +116,13 @@ def _log_line(out: Output, entry: FieldValue, value: str = "") -> str:
     return "  ".join(columns)
 
 
-async def _print_save(out: Output, store: lastgood.Store, space: str, older: FieldValue, newer: FieldValue) -> None:
+def _print_save(out: Output, space: str, older: FieldValue, newer: FieldValue) -> None:
     """Prints an entry of `log` with the fields in which it differs from the previous entry."""
-    moments = f"lvc:{older.lvc}", f"lvc:{newer.lvc}"
     if older.value is msgspec.UNSET or newer.value is msgspec.UNSET:  # empty, or not a saved state
         changes = [FieldChange("", older.value, newer.value)]
     else:
-        changes = (await fetch_diff(store, space, *moments)).changes
+        differences, _ = diff_fields(older.value, newer.value, LOGGED_FIELDS_MAX + 1)
+        changes = _decode_changes(msgspec.json.encode(differences))
     out.say(_log_line(out, newer))
     for change in changes[:LOGGED_FIELDS_MAX]:
         out.say(f"  {change_text(change)}")
@@ -153,7 +155,7 @@ class _Follower:
         entries = [entry async for entry in recent]
         if entries:
             self._previous = entries[recent_count] if len(entries) > recent_count else None
-        await self._print(entries[:recent_count])
+        self._print(entries[:recent_count])
         self._printed_lvc = info.lvc
         uid = info.uid
         is_deleted = False
@@ -161,6 +163,8 @@ class _Follower:
             if not is_deleted and (version.state == "deleted" or version.uid != uid):
                 await _retry_while_unavailable(partial(self._print_last_changes, uid))
                 print_to_stderr(f"{self._name} was deleted; waiting for a space of that name")
+            if is_deleted and version.state != "deleted" and version.uid == uid:
+                print_to_stderr(f"{self._name} was restored")
             is_deleted = version.state == "deleted"
             if is_deleted:
                 continue
@@ -189,7 +193,7 @@ class _Follower:
         else:
             if not await self._exists(version.uid):
                 return  # The entries may be those of a new space with the same name.
-            await self._print(entries)
+            self._print(entries)
         self._printed_lvc = version.lvc
 
     async def _print_last_changes(self, deleted_uid: int) -> None:
@@ -200,8 +204,7 @@ class _Follower:
             page = None
         if page is None or page.next is not None:
             warn("the last changes before the deletion may be missing")
-        for entry in reversed([] if page is None else page.values):
-            self._print_value(entry)  # The versions of a deleted space cannot be compared.
+        self._print([] if page is None else page.values)
 
     async def _exists(self, uid: int) -> bool:
         info = await none_if_not_found(self._store.space_info(self._name))
@@ -219,24 +222,14 @@ class _Follower:
         )
         return exact.decoder(FieldLog)((await cluster.door.ask(request)).body)
 
-    async def _print(self, newest_first: list[FieldValue]) -> None:
+    def _print(self, newest_first: list[FieldValue]) -> None:
         for entry in reversed(newest_first):
-            if not self._out.terminal or self._path or self._previous is None:
-                self._print_value(entry)
-                continue
-            try:
-                await _print_save(self._out, self._store, self._name, self._previous, entry)
-            except (lastgood.NotFound, lastgood.OutsideWindow):  # The space or the previous version has been removed.
-                self._print_value(entry)
-            self._record_printed(entry)
-
-    def _print_value(self, entry: FieldValue) -> None:
-        self._out.line(entry, _log_line(self._out, entry, short_json(entry.value)))
-        self._record_printed(entry)
-
-    def _record_printed(self, entry: FieldValue) -> None:
-        self._previous = entry
-        self._printed_lvc = entry.lvc
+            if self._out.terminal and not self._path and self._previous is not None:
+                _print_save(self._out, self._name, self._previous, entry)
+            else:
+                self._out.line(entry, _log_line(self._out, entry, short_json(entry.value)))
+            self._previous = entry
+            self._printed_lvc = entry.lvc
 
 
 async def _retry_while_unavailable(step: Callable[[], Awaitable[None]]) -> None:
