@@ -142,7 +142,7 @@ def test_corrupt_json_state_is_detected_by_its_checksum(running: LocalCluster, r
     room.checkpointed(get_json(f"{room.url('n1')}/v1/spaces/{room.name}/snapshots", {})["index"])
     room.content = get(f"{room.url('n1')}/v1/spaces/{room.name}/data")[1]
     for node, page in zip(running.nodes, (0, 2, 7), strict=True):
-        assert get_json(node.http + state) == text
+        get_json(f"{node.http}/v1/spaces/{room.name}")  # It catches up, without caching the state.
         before = metric(node.http, "pages_repaired_total")
         room.rot(node.id, [page])
         assert get_json(node.http + state) == text

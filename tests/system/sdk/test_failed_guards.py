@@ -78,6 +78,7 @@ WRITES = {
     "Store.put new": lambda scene: scene.store.put(scene.new_name, BAD),
     "Store.put if_absent": lambda scene: scene.store.put(scene.new_name, BAD, if_absent=True),
     "Store.delete": lambda scene: scene.store.delete(scene.name),
+    "Store.delete_many": lambda scene: scene.store.delete_many(prefix=scene.prefix),
     "Store.space existing": Scene.save_through_a_new_handle,
     "Store.space new": lambda scene: scene.store.space(scene.new_name, create=True),
     "Store.space fork": lambda scene: scene.store.space(scene.new_name, create=True, fork=scene.bad),
