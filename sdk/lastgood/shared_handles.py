@@ -71,13 +71,21 @@ recent_objects: Final = _RecentObjects()
 class HandleHistory:
     """Records which callers have loaded and saved which objects through one handle."""
 
-    __slots__ = ("_event_number", "_informed_callers", "_last_caller", "_last_event_by_others", "_version_number")
+    __slots__ = (
+        "_event_number",
+        "_informed_callers",
+        "_last_caller",
+        "_last_event_by_others",
+        "_latest_id",
+        "_version_number",
+    )
 
     def __init__(self) -> None:
         self._last_caller: Caller | None = None
         self._event_number = 0
         self._last_event_by_others = 0  # the number of the last event that `_last_caller` did not cause
         self._version_number = 0  # counts all saves, and the loads of a newer version
+        self._latest_id = 0  # that of the object which was last loaded or saved; the table may have released it
         self._informed_callers = weakref.WeakSet[object]()  # those that have loaded or saved the latest version
 
     def record_load(self, value: object, size_bytes: int, caller: Caller, *, is_newer: bool, is_default: bool) -> None:
@@ -107,7 +115,8 @@ class HandleHistory:
 
     def may_overwrite(self, value: object, caller: Caller) -> bool:
         """Returns whether the latest version is that of another caller, and `value` is not known to be based on it."""
-        return self._version_number > 0 and not self.is_latest(value) and caller() not in self._informed_callers
+        is_latest = self.is_latest(value) or id(value) == self._latest_id
+        return self._version_number > 0 and not is_latest and caller() not in self._informed_callers
 
     def _event_number_of(self, value: object) -> int | None:
         entry = recent_objects.entries.get(id(value))
@@ -127,7 +136,9 @@ class HandleHistory:
         if (task_or_thread := caller()) is not None:
             self._informed_callers.add(task_or_thread)
         if type(value) in _SHARED_TYPES:
+            self._latest_id = 0
             return
+        self._latest_id = id(value)
         table = recent_objects
         key = id(value)
         table.entries.pop(key, None)

@@ -163,7 +163,7 @@ async def test_rollback_before_any_request_of_a_call_leaves_no_write(store, new_
     """The last round has no rollback, and shows that the call works within an open guard."""
     write = WRITES[name]
     call = store.stream.call
-    is_refused_in_guard = name.startswith("Store.rollback")
+    is_refused_in_guard = name.startswith(("Store.rollback", "Store.delete_many"))  # the latter skips guarded spaces
 
     async def run(rollback_position):
         scene = await new_scene(*write.__code__.co_names)

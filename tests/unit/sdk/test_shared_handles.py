@@ -242,3 +242,11 @@ def test_oldest_objects_are_forgotten_at_the_limits(
         assert len(table.entries) <= remembered_max
     other_caller = weakref.ref(Guild)
     assert history.is_outdated(states[-2], other_caller) and not history.is_outdated(states[0], other_caller)
+
+
+async def test_saving_one_object_from_several_tasks_does_not_warn_beyond_the_memory_limit(room, caplog) -> None:
+    state = {"coins": 0}
+    for state["coins"] in range(3):
+        await in_another_task(lambda: room.save(state))
+        shared_handles.recent_objects.entries.clear()  # as in a server that holds thousands of large rooms
+    assert caplog.messages == []
