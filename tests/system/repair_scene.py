@@ -58,5 +58,7 @@ class Scene:
 
     @property
     def words(self):
-        moments = [word for name in ("since", "until") for word in (f"--{name}", self.how[name].isoformat())]
+        moments = [
+            word for name in ("since", "until") for word in (f"--{name}", self.how[name].isoformat("T", "milliseconds"))
+        ]
         return ["repair", self.name, "--prefix", self.prefix, *moments]
