@@ -59,9 +59,7 @@ class LastGoodSearch:
             undo_lvcs = job.undos_of(step.lvc)
             for undo_lvc in undo_lvcs:
                 if undo_lvc not in groups_by_undo:
-                    groups_by_undo[undo_lvc] = _undone_groups(
-                        judge, pending_groups, content, last_content, job.contents_around_rollback(undo_lvc)
-                    )
+                    groups_by_undo[undo_lvc] = _undone_groups(job, judge, pending_groups, undo_lvc, content, last_content)
                     self.waypoints |= {last_index: last_content, index: content}
             previously_discarded = discarded_groups
             discarded_groups = set[Binding]().union(*(groups_by_undo[undo_lvc] for undo_lvc in undo_lvcs))
@@ -113,16 +111,20 @@ class LastGoodSearch:
 
 
 def _undone_groups(
+    job: SpaceSearchJob,
     judge: OlderVersionJudge,
     groups: Collection[Binding],
+    undo_lvc: int,
     before_undo: bytes,
     after_undo: bytes,
-    around_rollback: list[bytes],
 ) -> set[Binding]:
     """Returns the groups that an undo changed, and those that a save had already returned to their earlier value."""
     changed_by_undo = judge.differing_groups(before_undo, after_undo, groups)
-    if not around_rollback:
+    if (undo_lvc - 1, undo_lvc) in job.undone_rollbacks:  # there was no save between the rollback and its undo
         return changed_by_undo
+    around_rollback = job.contents_around_rollback(undo_lvc)
+    if not around_rollback:  # the history is incomplete, so any value may come from the rollback
+        return set(groups)
     before_rollback, after_rollback = around_rollback
     return changed_by_undo | judge.reverted_groups(before_rollback, after_rollback, after_undo, groups)
 

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from lastgood_server.cluster.answer import ProblemError
 from lastgood_server.cluster.sandbox import judges, last_good
+from lastgood_server.cluster.service.rollback.space_history import SpaceHistory
 from lastgood_server.node.log.commands import CreateSpaceOp, DeleteSnapshotOp
 from tests.tiers import slow_after
 from tests.unit.cluster.service.rollback.leader import Leader, state_of
@@ -86,6 +88,18 @@ async def test_rollback_of_a_wider_path_ignores_a_rollback_whose_undo_changed_no
     await leader.ask(to=undo)
     await leader.ask(where=GOLD["where"], only="players")
     assert gold_of(leader)["ann"] == 5_000
+
+
+async def test_undone_values_are_not_good_if_the_states_around_the_rollback_are_unavailable(leader, monkeypatch):
+    async def unavailable(*_):
+        raise ProblemError("outside_window", "that version is no longer retained")
+
+    _, undo = await roll_back_too_far(leader)
+    await play(leader, ann=-1, bob=2)
+    await leader.ask(to=undo)
+    monkeypatch.setattr(SpaceHistory, "_direct_step_to", unavailable)
+    await leader.ask(**GOLD)
+    assert gold_of(leader)["ann"] != 100
 
 
 async def test_undo_by_name_that_finds_the_same_state_cancels_the_rollback(leader) -> None:
