@@ -54,7 +54,7 @@ def recover(directory: Path, cluster_id: str | None, yes: bool, as_json: bool) -
         _check_new_id(new_id, survivor)
         _explain_consequences(new_id, survivor)
         if not yes:
-            confirm_or_abort("Go on?")
+            confirm_or_abort("Continue?")
         recover_as_new_cluster(system, str(directory), new_id)
     except (FolderDamaged, Corrupt, FailStop, OSError) as error:
         raise Failure(str(error)) from None

@@ -54,7 +54,7 @@ def test_endless_input_is_refused(url: str, command: str, status: int, message: 
 
 
 def test_endless_answer_aborts(url: str) -> None:
-    done = run_on_zeros(url, "-c", f"from {inputs.__name__} import confirm_or_abort; confirm_or_abort('Go on?')")
+    done = run_on_zeros(url, "-c", f"from {inputs.__name__} import confirm_or_abort; confirm_or_abort('Continue?')")
     assert done.stderr.endswith("Abort\n")
 
 
