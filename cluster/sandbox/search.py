@@ -59,7 +59,9 @@ class LastGoodSearch:
             undo_lvcs = job.undos_of(step.lvc)
             for undo_lvc in undo_lvcs:
                 if undo_lvc not in groups_by_undo:
-                    groups_by_undo[undo_lvc] = _undone_groups(job, judge, pending_groups, undo_lvc, content, last_content)
+                    groups_by_undo[undo_lvc] = _undone_groups(
+                        job, judge, pending_groups, undo_lvc, content, last_content
+                    )
                     self.waypoints |= {last_index: last_content, index: content}
             previously_discarded = discarded_groups
             discarded_groups = set[Binding]().union(*(groups_by_undo[undo_lvc] for undo_lvc in undo_lvcs))
