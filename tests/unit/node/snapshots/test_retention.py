@@ -83,6 +83,17 @@ def test_other_origins_displace_no_requested_snapshot(rig, activity, monkeypatch
     assert [rig.bytes_of(name) for name in ROOMS] == [b"friday"] * 3
 
 
+@pytest.mark.parametrize("labelled", [slice(0, 1), slice(300, 500)], ids=["oldest", "others"])
+def test_notice_of_a_lazy_snapshot_considers_the_oldest_space_and_a_sample(labelled):
+    rig = Rig(limits=StateLimits(update_spaces_max=2), level=SNAPSHOT_ORIGINS)
+    names = ["room-lobby", *(f"room-{number:04}" for number in range(1_100))]
+    rig.apply(*(ops.CreateSpaceOp(name, policy={"labelled": 1}) for name in names))
+
+    rig.apply(*(ops.TakeSnapshotsOp([name], label="own") for name in names[labelled]))
+    outcome = rig.one(ops.TakeSnapshotsOp(prefix="room-", label="hourly"))
+    assert "(@own)" in rig.machine.snapshot_reader.displacement_notice(outcome.index, "hourly", "room-")
+
+
 def test_snapshots_and_guards_do_not_displace_the_undo_of_a_rollback(rig, monkeypatch):
     monkeypatch.setattr(bulk, "OPERATIONS_MAX", 4)
     rig.one(ops.TakeSnapshotsOp(prefix="room-", label="friday"))
