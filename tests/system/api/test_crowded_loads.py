@@ -104,7 +104,8 @@ async def test_loads_of_a_crowd_follow_every_change(running):
         for _ in range(64):
             await filler.write(0, os.urandom(1 << 18))
         running.resume(follower)
-        await asyncio.to_thread(running.wait_ready, installed=True)
+        # The follower reports that it is ready until it learns of the transfer. A linearizable read waits for both.
+        await send_calmly(running, Route(follower, "http"), [Request("GET", "/v1/spaces/filler")])
         await game.check_current()
         async with lastgood.connect(running.node(follower).http) as through_follower:
             assert any(transfer.purpose == "install" for transfer in await through_follower.transfers())
