@@ -5,12 +5,13 @@ from __future__ import annotations
 import pytest
 
 from lastgood.rollbacks.totals import sum_results
+from lastgood_server.cluster.service.rollback.purge_risk import FULL_DISK, UNKNOWN_DISKS
 from lastgood_server.node.log import commands as ops
 from lastgood_server.node.log.levels import UNDOABLE_DELETIONS
 from lastgood_server.node.rollback import many_spaces
 from lastgood_server.node.state import registry
 from lastgood_server.node.tables import bulk
-from tests.unit.cluster.service.rollback.leader import PAGE, Leader
+from tests.unit.cluster.service.rollback.leader import PAGE, Leader, member
 
 MATCHES = [f"match-{number}" for number in range(1, 6)]
 
@@ -89,7 +90,7 @@ async def test_spaces_that_an_aborted_update_deletes_count_toward_the_limit(lead
     indirect=["leader"],
 )
 async def test_dry_run_and_result_warn_if_spaces_would_be_lost(leader, cause):
-    leader.parts.disks.quorum_lacks_disk_space = cause == "disk"
+    leader.members[0] = member("n1", full=cause == "disk")
     if cause == "only 3 deleted":
         leader.registry.deleted_spaces_max = 3
     assert (await leader.ask(prefix="match-", to="@good", keep_new=True, dry_run=True)).warnings == []
@@ -98,6 +99,21 @@ async def test_dry_run_and_result_warn_if_spaces_would_be_lost(leader, cause):
         (warning,) = report.warnings
         assert cause in warning and "permanently" in warning and "--keep-new" in warning
         assert sum_results([report, report]).warnings == [warning]
+
+
+@pytest.mark.parametrize(
+    ("members", "risk"),
+    [
+        ([member("n1"), member("n2", full=True), member("n3")], ""),
+        ([member("n1"), member("n2", full=True), member("n3", full=True)], FULL_DISK),
+        ([member("n1"), member("n2", full=True), member("n3", reachable=False)], FULL_DISK),
+        ([member("n1"), member("n2", full=True, role="learner")], ""),
+        ([member("n1", disk=None), member("n2"), member("n3", disk=None)], UNKNOWN_DISKS),
+    ],
+)
+async def test_risk_of_a_purge_depends_on_the_disks_of_the_leader_and_a_quorum(leader, members, risk):
+    leader.members = members
+    assert (await leader.ask(prefix="match-", to="@good", dry_run=True)).deletion_risk == risk
 
 
 async def test_undo_names_the_spaces_that_a_full_disk_has_purged(leader):
