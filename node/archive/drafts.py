@@ -88,13 +88,15 @@ class RunDraft(NamedTuple):
         return len(self.state or b"") + sum(map(len, before_images)) + CHANGE_BYTES * (1 + len(before_images))
 
 
-def encode_drafts(drafts: Sequence[RunDraft], compressor: zstandard.ZstdCompressor) -> EncodedBlock:
-    """Encodes runs of the same tier as one block."""
+def encode_drafts(
+    drafts: Sequence[RunDraft], compressor: zstandard.ZstdCompressor, after: Block | None = None
+) -> EncodedBlock:
+    """Encodes runs of the same tier as one block, which begins with the runs of `after`."""
     stored_runs = [
         BlockRun(run.uid, run.base_lvc, len(records.metadata), epoch, state) for run, epoch, state, records in drafts
     ]
     changes = concatenate([draft.records for draft in drafts if draft.records is not NO_RECORDS])
-    return blocks.encode(stored_runs, changes, compressor)
+    return blocks.encode(stored_runs, changes, compressor, after)
 
 
 def make_draft(
