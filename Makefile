@@ -41,6 +41,7 @@ help:
 	@echo "  test               Test each guarantee (5 minutes)"
 	@echo "  reference          Regenerate the reference pages in docs/"
 	@echo "  regenerate         Regenerate the pages, unreleased golden files and data"
+	@echo "  docs               Build the manual as a searchable site"
 	@echo "  wheels             Collect the wheels for an offline image build"
 	@echo "  bom                Write a software bill of materials"
 	@echo "  clean              Delete .venv, caches and results"
@@ -126,6 +127,7 @@ bench: setup
 # compared with etcd, redis-server and rsync if those are installed.
 bench-transfer: setup
 	@$(BIN)/python -m benchmarks transfer --page docs/benchmarks.md $(RUNS:%=--runs %) $(SIZE_MIB:%=--size-mib %) $(FOLDER:%=--folder %)
+	@$(BIN)/python -m benchmarks.chart docs/benchmarks.md docs/images/etcd.svg
 
 # Reports medians over RUNS runs, with PLAYERS players in the room.
 bench-hotupdate: setup
@@ -151,6 +153,7 @@ damage: setup
 reference: setup
 	@$(BIN)/python -m lastgood_server.tools.cli.reference docs
 	@$(BIN)/python -m lastgood_server.cluster.api.errorsdoc > docs/errors.md
+	@$(BIN)/python -m benchmarks.chart docs/benchmarks.md docs/images/etcd.svg
 
 # Also regenerates the golden files and the stored data of the current feature level, unless a release has frozen them.
 regenerate: reference
@@ -159,6 +162,17 @@ regenerate: reference
 
 format: setup
 	@$(BIN)/ruff format . && $(BIN)/ruff check --fix .
+
+# The site generator has its own environment, so that no other target installs it.
+.PHONY: docs
+docs: $(VENV)/docs/.installed
+	@$(VENV)/docs/bin/python -m docs.site
+	@echo "To read the site, run: python3 -m http.server --bind 127.0.0.1 --directory results/docs/site"
+
+$(VENV)/docs/.installed: docs/site/requirements.txt
+	@$(PYTHON) -m venv --clear $(@D)
+	@$(@D)/bin/pip install --quiet --disable-pip-version-check --requirement $<
+	@touch $@
 
 # Collects the wheels for an offline image build (see Dockerfile).
 wheels: setup

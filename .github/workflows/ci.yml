@@ -45,6 +45,34 @@ jobs:
       - run: make demo
       - run: make test
 
+  # To publish the manual, select "GitHub Actions" as the source of Pages in the repository's settings, and set the
+  # repository variable PUBLISH_DOCS to "true".
+  publish-docs:
+    if: vars.PUBLISH_DOCS == 'true' && github.ref == 'refs/heads/main'
+    needs: gate
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    concurrency: pages
+    permissions:
+      contents: read
+      pages: write
+      id-token: write
+    environment:
+      name: github-pages
+      url: ${{ steps.deployment.outputs.page_url }}
+    steps:
+      - uses: actions/checkout@v7
+      - id: pages
+        uses: actions/configure-pages@v6
+      - run: make docs
+        env:
+          SITE_URL: ${{ steps.pages.outputs.base_url }}
+      - uses: actions/upload-pages-artifact@v5
+        with:
+          path: results/docs/site
+      - id: deployment
+        uses: actions/deploy-pages@v5
+
   full:
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
     runs-on: ubuntu-24.04
