@@ -30,7 +30,7 @@ DEFAULT_DETAIL_RETENTION_MS: Final = 7 * DAY_MS
 DETAIL_TIERS: Final = (FULL_BEFORE_IMAGES_TIER, TIERS[0])
 RESOLUTIONS: Final = range(3)  # resolutions whose retention is reported: each change, each second and each minute
 CHANGE_RESOLUTION: Final = RESOLUTIONS[0]
-# Why retention is shorter than configured; see docs/internals/operation-rules.md.
+# Why retention is shorter than configured; see docs/history-reference.md.
 RetentionReason = Literal[
     "archive_full", "disk_full", "write_rate", "gap", "max_age", "upgrade", "unavailable", "no_spare_space", "clock",
     "thinned",

@@ -20,7 +20,7 @@ VERSIONS: Final = sorted(WHEELS, key=lambda release: tuple(map(int, release.spli
 LAST: Final = VERSIONS[-1]
 # The feature level of each release. The current build has the level of the latest release until it needs a new one.
 LEVELS: Final = {"0.2.0": 2, "0.3.0": 3, "0.4.0": 4, "0.5.0": 5, "0.6.0": 6, "0.7.0": 7, "0.8.0": 8, "0.9.0": 9}
-MANUAL: Final = Path(__file__).parents[2] / "docs" / "operations.md"
+MANUAL: Final = Path(__file__).parents[2] / "docs" / "older-releases.md"
 UNPACKED: Final = Path(__file__).parents[2] / ".pytest_cache" / "releases"
 
 

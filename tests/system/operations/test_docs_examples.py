@@ -41,7 +41,7 @@ pytestmark = pytest.mark.cluster
 ROOT = Path(__file__).resolve().parents[3]
 PAGES = [ROOT / name for name in ("README.md", "CONTRIBUTING.md", "SECURITY.md", "CHANGELOG.md", "sdk/README.md")]
 PAGES += sorted((ROOT / "docs").rglob("*.md"))
-PAGES += [ROOT / "deploy/kubernetes/policy/README.md"]
+PAGES += [ROOT / "deploy/kubernetes/policy/README.md", ROOT / "examples/repairs/README.md"]
 BLOCK = re.compile(r"^```(\w+)\n(.*?)^```$", re.M | re.S)
 FILE = re.compile(r"# (\w+\.(?:py|yaml))\n")
 QUOTED = re.compile(r"# (\w+/[\w/]+\.py)\n")
@@ -303,6 +303,7 @@ def test_guides_use_no_older_spellings() -> None:
         r"|changed_by|rollback_dry_run|lvc:[1-9N]|[ =\"`]@(?!before-rollback-|v1\")\w"  # the exceptions are output
     )
     guides = [ROOT / "README.md", *(ROOT / "docs").glob("*.md"), *(ROOT / "examples").glob("*/README.md")]
+    guides.remove(ROOT / "docs/older-releases.md")  # the page that lists these spellings
     texts = {str(page.relative_to(ROOT)): page.read_text(encoding="utf-8") for page in guides}
     matches = {name: older_spelling.findall(text) for name, text in texts.items() if "Generated from" not in text}
     assert not {name: spellings for name, spellings in matches.items() if spellings}
@@ -322,6 +323,12 @@ def test_links_and_anchors_resolve(page: Path) -> None:
         name, _, anchor = target.partition("#")
         available = anchors(page.parent / name if name else page)
         assert not anchor or anchor in available, target
+
+
+def test_index_lists_every_page() -> None:
+    index = (ROOT / "docs/README.md").read_text(encoding="utf-8")
+    pages = {str(page.relative_to(ROOT / "docs")) for page in (ROOT / "docs").rglob("*.md")}
+    assert pages - set(re.findall(r"^- \[.*\]\((.*)\)$", index, re.M)) == {"README.md"}
 
 
 def anchors(page: Path) -> set[str]:

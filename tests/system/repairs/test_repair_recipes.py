@@ -1,7 +1,8 @@
-"""Runs the scripts and commands of the recipes in docs/bad-deploy.md."""
+"""Runs the scripts and commands of the recipes in examples/repairs/README.md."""
 
 import os
 import re
+import shutil
 import subprocess
 import sys
 import time
@@ -13,13 +14,14 @@ import pytest
 import lastgood.sync
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
-GUIDE = Path(__file__).parents[3] / "docs" / "bad-deploy.md"
+EXAMPLES = Path(__file__).parents[3] / "examples" / "repairs"
 
 
 def follow_recipe(heading, cluster, directory, since, until, options=""):
-    section = GUIDE.read_text(encoding="utf-8").partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
-    for name, source in re.findall(r"```python\n# (\S+)\n(.*?)```", section, re.S):
-        (directory / name).write_text(source)
+    recipes = (EXAMPLES / "README.md").read_text(encoding="utf-8")
+    section = recipes.partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
+    for name in re.findall(r"\]\((\w+\.py)\)", section):
+        shutil.copy(EXAMPLES / name, directory)
     (commands,) = re.findall(r"```sh\n(.*?)```", section, re.S)
     environment = os.environ | {
         "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",

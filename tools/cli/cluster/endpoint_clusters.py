@@ -49,7 +49,7 @@ def different_clusters_text(urls_by_cluster: dict[ClusterIdentity, list[str]], *
     return (
         f"these addresses belong to {len(descriptions)} different clusters, which do not share writes: "
         f"{'; '.join(descriptions)}. If each machine restored a cluster save, keep one and empty the data directories "
-        "of the others; see docs/cluster-saves.md#several-machines-were-restored"
+        "of the others; see docs/cluster-saves-reference.md#several-machines-were-restored"
     )
 
 

@@ -22,5 +22,5 @@ def test_signature_shows_defaults_and_keyword_only_parameters():
 
 
 def test_every_node_setting_is_documented():
-    page = (DOCS / "limits.md").read_text(encoding="utf-8")
+    page = (DOCS / "settings.md").read_text(encoding="utf-8")
     assert [field.name for field in fields(NodeConfig) if f"`{field.name}`" not in page] == []
