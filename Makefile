@@ -24,7 +24,7 @@ INSTALL := deploy/install.py constraints.txt pyproject.toml
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo test lint check sim chaos faults fuzz trust bench bench-transfer bench-hotupdate compose-partition damage example players up reference regenerate format wheels bom clean
+.PHONY: help setup demo demo-svg test lint check sim chaos faults fuzz trust bench bench-transfer bench-hotupdate compose-partition damage example players up reference regenerate format wheels bom clean
 
 help:
 	@echo "Usage: make TARGET [VARIABLE=value ...]"
@@ -42,6 +42,7 @@ help:
 	@echo "  reference          Regenerate the reference pages in docs/"
 	@echo "  regenerate         Regenerate the pages, unreleased golden files and data"
 	@echo "  docs               Build the manual as a searchable site"
+	@echo "  demo-svg           Record the demo for the README"
 	@echo "  wheels             Collect the wheels for an offline image build"
 	@echo "  bom                Write a software bill of materials"
 	@echo "  clean              Delete .venv, caches and results"
@@ -74,6 +75,13 @@ $(SERVER_STAMP): $(INSTALL)
 demo: $(SERVER_STAMP)
 	@$(BIN)/lastgood demo
 	@echo; echo "Or watch 1,000 players in a browser while their game is updated:"; echo; echo "  make example"
+
+# Records a run of the demo for the README. The last frame is shown for ten seconds before the animation repeats.
+demo-svg: $(SERVER_STAMP)
+	@$(PYTHON) -m venv $(VENV)/svg && $(VENV)/svg/bin/pip install --quiet termtosvg-ng==1.4.1
+	@$(BIN)/python -m lastgood_server.chaos.demo.recording > $(VENV)/svg/demo.cast
+	@$(VENV)/svg/bin/termtosvg render $(VENV)/svg/demo.cast docs/images/demo.svg --template window_frame --loop-delay 10000
+	@rm -r $(VENV)/svg
 
 # Skip compilation during the install, because the tests import only a small part of the development tools.
 test: export PIP_COMPILE := false

@@ -26,13 +26,15 @@ The demo takes about half a minute. Each "ok" line is a check that has passed.""
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
     help="Also store, damage and roll back a copy of this file.",
 )
-@click.option("--keep", is_flag=True, help="Leave the cluster running at the end.")
+@click.option("--keep", is_flag=True, help="Leave the cluster running, with an incident to investigate.")
 @click.option("--json", "as_json", is_flag=True, help="Print only JSON on stdout.")
 def demo(source: Path | None, keep: bool, as_json: bool) -> None:
     """Show what lastgood does, with a game room on three temporary nodes.
 
-    The demo runs a good update, a bad update with its rollback, a repair, a node crash and a network partition, and
-    checks the result of each step. It takes up to 90 seconds.
+    The demo shows incremental and full snapshots, a good update, a bad update with its rollback, a repair, a node crash
+    and a network partition, and checks the result of each step. It takes up to 90 seconds.
+
+    After --keep, other commands use the demo's cluster by default, unless they already use a running local cluster.
     """
     exit_on_sigterm()
     say = status_printer(as_json=as_json)

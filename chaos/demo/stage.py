@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import os
 import shlex
+import shutil
 import sys
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
@@ -18,11 +20,31 @@ from lastgood_server.chaos.drill import FaultDrill
 from lastgood_server.chaos.network.proxied import Fabric
 from lastgood_server.tools.cli.output import wrap_to_terminal
 from lastgood_server.tools.local import LocalCluster
-from lastgood_server.tools.probe import fetch_json
+from lastgood_server.tools.probe import fetch
 
-ROOM: Final = "room-17"
-COMMAND: Final = (sys.executable, "-m", "lastgood_server.tools.cli.main")
+ROOM: Final = "tavern"
+# The console shows argv[0] as the author of a rollback.
+ENTRY_POINT: Final = "import sys, lastgood_server; sys.argv[0] = 'lastgood'; lastgood_server.main()"
+COMMAND: Final = (sys.executable, "-P", "-c", ENTRY_POINT)
 RETRY_TIMEOUT_S: Final = 60.0  # generous, because the node may have just been killed
+
+
+def command_lines(words: Sequence[str], columns: int) -> list[str]:
+    """Formats a command so that it can be pasted into a shell. A long command is continued before an option."""
+    groups: list[str] = []
+    for word in map(shlex.quote, words):
+        if groups and not word.startswith("--"):
+            groups[-1] += f" {word}"
+        else:
+            groups.append(word)
+    lines = [f"   $ {groups[0]}"]
+    for group in groups[1:]:
+        if len(f"{lines[-1]} {group} \\") <= columns:
+            lines[-1] += f" {group}"
+        else:
+            lines[-1] += " \\"
+            lines.append(f"       {group}")
+    return lines
 
 
 @dataclass
@@ -93,13 +115,18 @@ class DemoStage:
 
     def note(self, text: str) -> None:
         """Prints an indented line as part of the current step."""
-        if text.startswith(("$", " ")):  # commands, their output and code are not wrapped
+        if text.startswith(" "):  # output and code are not wrapped
             self.say(f"   {text}")
         else:
             self._print_paragraph("   ", text)
 
+    def show_command(self, *words: str) -> None:
+        """Prints a command as part of the current step."""
+        for line in command_lines(words, shutil.get_terminal_size().columns):
+            self.say(line)
+
     def _print_paragraph(self, marker: str, text: str) -> None:
-        lines = wrap_to_terminal(text, " " * len(marker)) if sys.stdout.isatty() else [text]
+        lines = wrap_to_terminal(text, " " * len(marker))
         self.say(marker + "\n".join(lines).lstrip())
 
     @property
@@ -109,7 +136,7 @@ class DemoStage:
 
     async def command(self, *arguments: str) -> str:
         """Runs `lastgood` as an operator would, and returns its output. Raises RuntimeError if it fails."""
-        self.note(f"$ lastgood {shlex.join(arguments)}")
+        self.show_command("lastgood", *arguments)
         # The repair step must find this Python interpreter through PATH.
         path = os.pathsep.join([str(Path(sys.executable).parent), *os.get_exec_path()])
         process = await asyncio.create_subprocess_exec(
@@ -129,16 +156,19 @@ class DemoStage:
         return stdout.decode()
 
     async def get(self, node_id: str, path: str) -> Any:
-        """Returns this node's JSON response to a GET request, with retries. Raises RuntimeError on timeout."""
+        """Returns this node's JSON response to a GET request. See `get_bytes`."""
+        return json.loads(await self.get_bytes(node_id, path))
+
+    async def get_bytes(self, node_id: str, path: str) -> bytes:
+        """Returns this node's response to a GET request, with retries. Raises RuntimeError on timeout."""
         deadline = time.monotonic() + RETRY_TIMEOUT_S
         while True:
-            response = await asyncio.to_thread(fetch_json, self.cluster.node(node_id).http, path, timeout_s=10.0)
-            if response is not None:
-                status, body = response
-                if status == 200:
-                    return body
+            response = await asyncio.to_thread(fetch, self.cluster.node(node_id).http, path, timeout_s=10.0)
+            if response is not None and response.status == 200:
+                return response.body
             if time.monotonic() > deadline:
-                raise RuntimeError(f"{node_id} answered {response} to GET {path}")
+                outcome = "no response" if response is None else f"status {response.status}: {response.body!r}"
+                raise RuntimeError(f"GET {path} on {node_id} failed with {outcome}")
             await asyncio.sleep(0.1)
 
     async def states(self) -> list[Any]:

@@ -5,9 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
-import shlex
 import shutil
-import sys
 import tempfile
 import time
 from collections.abc import Callable, MutableMapping
@@ -19,8 +17,9 @@ import click
 import lastgood
 from lastgood_server.chaos.clients.http_client import SingleAttemptClient
 from lastgood_server.chaos.clients.workload import Workload
-from lastgood_server.chaos.demo import faults, steps
-from lastgood_server.chaos.demo.stage import ROOM, DemoDrill, DemoStage, StepResult
+from lastgood_server.chaos.demo import faults, incident, snapshots, steps
+from lastgood_server.chaos.demo.next_steps import make_default_cluster, print_next_steps
+from lastgood_server.chaos.demo.stage import DemoDrill, DemoStage, StepResult
 from lastgood_server.chaos.network.proxied import Fabric
 from lastgood_server.tools.local import LocalCluster, LocalClusterError
 
@@ -33,16 +32,6 @@ SETTINGS: Final[dict[str, Any]] = {
     "heap_step_bytes": 8 << 20,
 }
 SEED: Final = 20
-
-SUGGESTED_COMMANDS: Final = f"""\
-lastgood up --detach
-lastgood put {ROOM} '{{"ann": {{"gold": 20}}}}'
-lastgood snapshot create {ROOM} --label good
-lastgood put {ROOM} '{{"ann": {{"gold": -5}}}}'
-lastgood diff {ROOM} good
-lastgood rollback {ROOM} --to good
-lastgood get {ROOM}
-lastgood down"""
 
 
 def run_demo(user_file: Path | None, *, keep: bool, as_json: bool, say: Callable[[str], None]) -> bool:
@@ -58,13 +47,12 @@ def run_demo(user_file: Path | None, *, keep: bool, as_json: bool, say: Callable
     step_results: list[StepResult] = []
     all_passed = False
     left_running = False
+    is_default_cluster = False
     try:
-        all_passed = asyncio.run(_run_steps(directory, fabric, cluster, user_file, say, step_results))
+        all_passed = asyncio.run(_run_steps(directory, fabric, cluster, user_file, say, step_results, keep=keep))
         if keep:
-            say("\nRestarting the nodes without the fault proxies.")
-            fabric.close()
-            _leave_running(cluster)
             left_running = True
+            is_default_cluster = make_default_cluster(cluster)
     except LocalClusterError as error:
         say(f"FAIL  {error}")
     finally:
@@ -73,10 +61,15 @@ def run_demo(user_file: Path | None, *, keep: bool, as_json: bool, say: Callable
         fabric.close()
         if all_passed and not left_running:
             shutil.rmtree(directory, ignore_errors=True)
-    _print_summary(say, step_results, all_passed, left_running, directory, cluster, time.monotonic() - started)
-    if ignored_variables and (all_passed or left_running):
-        say("\nThe demo ignored your settings. Unset them first, or these commands could\nreach another cluster:")
-        say(f"  unset {shlex.join(ignored_variables)}")
+    _print_verdict(say, step_results, all_passed, directory, time.monotonic() - started)
+    if all_passed or left_running:
+        print_next_steps(
+            say,
+            cluster if left_running else None,
+            is_default_cluster=is_default_cluster,
+            has_incident=all_passed,
+            ignored_variables=ignored_variables,
+        )
     if as_json:
         running_cluster = cluster if left_running else None
         retained_directory = directory if left_running or not all_passed else None
@@ -99,6 +92,8 @@ async def _run_steps(
     user_file: Path | None,
     say: Callable[[str], None],
     step_results: list[StepResult],
+    *,
+    keep: bool,
 ) -> bool:
     urls = {node.id: node.http for node in cluster.nodes}
     async with SingleAttemptClient(urls) as client, lastgood.connect(cluster.endpoints) as store:
@@ -112,10 +107,11 @@ async def _run_steps(
         for title, action in (
             ("Three nodes start.", steps.start_cluster),
             (
-                "200 players join a room and trade gold. Every round is saved on at least two nodes.",
+                "200 players trade gold in a room. Each round is saved on at least two nodes.",
                 steps.play_first_version,
             ),
-            ("A good update: v2 opens a shop. It must be confirmed within 30 s, or it rolls back.", steps.good_update),
+            ("Snapshots are incremental until a full one is due.", snapshots.show_snapshots),
+            ("A good update: v2 opens a shop. It rolls back unless confirmed within 30 s.", steps.good_update),
             ("A bad update: v3 sells to players who cannot pay.", steps.bad_update),
             ("The rollback: one command restores the room.", steps.roll_back),
             ("Another bug: 20 of 200 rooms have lost their gold, while play continues.", steps.roll_back_bad_fields),
@@ -128,51 +124,32 @@ async def _run_steps(
             step = await stage.step(title, action)
             if not step.holds:
                 break  # further steps would only repeat the failure
+        if keep:
+            say("\nRestarting the nodes without the fault proxies.")
+            await asyncio.to_thread(_restart_without_proxies, cluster, fabric)
+            if stage.holds:  # after the restart, which empties the console's chart of changes
+                title = f"One more bad deploy, {incident.BAD_PROGRAM}, is left for you to fix."
+                await stage.step(title, incident.leave_incident)
         return stage.holds
 
 
-def _leave_running(cluster: LocalCluster) -> None:
+def _restart_without_proxies(cluster: LocalCluster, fabric: Fabric) -> None:
     """Restarts the nodes with direct connections, because the proxies exit with this process."""
+    fabric.close()
     cluster.stop(grace_s=5.0)
     cluster.rewire()
     cluster.start()
     cluster.wait_ready()
 
 
-def _print_summary(
-    say: Callable[[str], None],
-    step_results: list[StepResult],
-    all_passed: bool,
-    left_running: bool,
-    directory: Path,
-    cluster: LocalCluster,
-    seconds: float,
+def _print_verdict(
+    say: Callable[[str], None], step_results: list[StepResult], all_passed: bool, directory: Path, seconds: float
 ) -> None:
     checks = [passed for step in step_results for _, passed in step.checks]
     verdict = "every check held" if all_passed else "NOT every check held"
     say(f"\n{verdict}: {sum(checks)} of {len(checks)} in {seconds:.0f} s")
     if not all_passed:
         say(f"the nodes' logs are in {directory}")
-    if left_running:
-        endpoints = ",".join(cluster.endpoints)
-        say(f"\nThe cluster is still running. Open it in a browser: {cluster.endpoints[0]}/ui/#/spaces/{ROOM}")
-        say(f"Or inspect it from a shell, and then stop it:\n  lastgood status --endpoints {endpoints}")
-        say(f"  lastgood snapshot list {ROOM} --endpoints {endpoints}")
-        say(f"  lastgood down --data {shlex.quote(str(cluster.folder))}")
-    elif all_passed:
-        say("\nTo try this yourself, start a cluster that runs until `lastgood down`:\n")
-        for line in next_commands():
-            say(f"  {line}")
-
-
-def next_commands() -> list[str]:
-    """Returns the commands to try next. If `lastgood` is not on the PATH, the first one puts it there."""
-    bin_directory = Path(sys.executable).parent
-    activate = bin_directory / "activate"
-    if shutil.which("lastgood") is None and activate.exists():
-        display_path = activate.relative_to(Path.cwd()) if activate.is_relative_to(Path.cwd()) else activate
-        return [f". {display_path}", *SUGGESTED_COMMANDS.splitlines()]
-    return SUGGESTED_COMMANDS.splitlines()
 
 
 def _json_summary(

@@ -3,25 +3,31 @@
 import json
 import os
 import random
+import re
+import shutil
 import subprocess
 import sys
 import threading
 import time
+import urllib.request
 from pathlib import Path
 
 import pytest
 
-from lastgood_server.chaos.demo.story import SUGGESTED_COMMANDS
+from lastgood_server.chaos.demo.next_steps import SUGGESTED_COMMANDS, make_default_cluster, print_next_steps
 from lastgood_server.tools.local import LocalCluster
+from lastgood_server.tools.localfiles import last_cluster_directory, record_last_cluster
 from tests.waiting import until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 DEMO = [sys.executable, "-m", "lastgood_server.tools.cli.main", "demo"]
+README = Path(__file__).resolve().parents[3] / "README.md"
 
 
 @pytest.fixture
 def scratch(tmp_path, monkeypatch):
     monkeypatch.setenv("TMPDIR", str(tmp_path))
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))  # --keep records its cluster there
     yield tmp_path
     for folder in tmp_path.glob("lastgood-demo-*/cluster"):
         LocalCluster(folder).stop(grace_s=5)
@@ -45,6 +51,73 @@ def test_demo_accepts_any_input_file_ignores_settings_and_reports_its_checks_as_
     assert cluster.running() == ["n1", "n2", "n3"]
     assert until(cluster.leader) in cluster.ids
     assert "".join(cluster.endpoints) == "".join(document["endpoints"])
+
+
+def everyday_use(language):
+    """Returns the lines of the README's block in this language under "Everyday use"."""
+    section = README.read_text(encoding="utf-8").partition("\n## Everyday use\n")[2].partition("\n## ")[0]
+    [block] = re.findall(rf"^```{language}\n(.*?)^```$", section, re.M | re.S)
+    return block.splitlines()
+
+
+def run_in_shell(command, directory):
+    environ = {name: value for name, value in os.environ.items() if not name.startswith("LASTGOOD_")}
+    environ |= {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}", "COLUMNS": "80", "no_proxy": "*"}
+    done = subprocess.run(
+        ["bash", "-ec", command], cwd=directory, env=environ, capture_output=True, text=True, timeout=400, check=False
+    )
+    assert done.returncode == 0, f"$ {command}\n{done.stdout}{done.stderr}"
+    return done.stdout
+
+
+def send_readme_request(url, line):
+    """Sends a request such as `POST /v1/rollbacks {…}`. Raises HTTPError unless it succeeds."""
+    method, path, *body = line.split(maxsplit=2)
+    data = body[0].encode() if body else None
+    request = urllib.request.Request(url + path, data, {"Content-Type": "application/json"}, method=method)
+    urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=60).close()
+
+
+@pytest.mark.skipif(shutil.which("curl") is None, reason="curl is not installed")
+@pytest.mark.timeout(900)
+def test_everyday_use_in_the_readme_works_after_keep(scratch):
+    output = run_in_shell("lastgood demo --keep", scratch)
+    cluster = LocalCluster(next(scratch.glob("lastgood-demo-*/cluster")))
+    assert [line for line in output.splitlines() if len(line) > 80 and str(scratch) not in line] == []
+    assert not re.search(r"lastgood state | @\w", output), "the demo uses a spelling that the manual does not teach"
+    assert re.search(r"gold +became negative +20 ", output)
+    [curl] = re.findall(r"\$ (curl .*)", output)
+    assert run_in_shell(curl, scratch) == "door=open"
+
+    investigate, _, stop = re.findall(r"^  (lastgood .*)", output, re.M)
+    assert re.search(r"gold +became negative +4 ", run_in_shell(investigate, scratch))
+    shown = "".join(run_in_shell(command, scratch) for command in everyday_use("sh"))
+    assert "64 changes by 'game 2.4.0' in 12 of 12 spaces" in shown
+    assert "gold: -1 → 17" in shown
+    assert "gold rolled back in 4 spaces" in shown
+    for line in everyday_use("text"):
+        send_readme_request(cluster.endpoints[0], line)
+    run_in_shell(stop, scratch)
+    assert cluster.running() == []
+
+
+def test_kept_cluster_does_not_replace_a_running_default_cluster(lastgood_cluster, scratch):
+    record_last_cluster(lastgood_cluster.folder)
+    kept = LocalCluster.create(scratch / "kept")
+    assert not make_default_cluster(kept)
+    assert last_cluster_directory() == lastgood_cluster.folder
+
+    lines = []
+    print_next_steps(
+        lines.append, kept, is_default_cluster=False, has_incident=True, ignored_variables=["LASTGOOD_ENDPOINTS"]
+    )
+    selecting_words = [line.split()[0] for line in lines if "LASTGOOD_ENDPOINTS" in line]
+    assert selecting_words == ["unset", "export"]
+    assert lines[-1] == f"  lastgood down --data {kept.folder}"
+
+    record_last_cluster(LocalCluster.create(scratch / "stopped").folder)
+    assert make_default_cluster(kept)
+    assert last_cluster_directory() == kept.folder
 
 
 def test_demo_loses_no_acknowledged_write_when_nodes_are_killed(scratch):

@@ -1,13 +1,17 @@
 """The demo's game, its corruption of a file, and the results of its steps."""
 
 import copy
+import json
 import os
 import random
+import shlex
 
+import click
 import pytest
 
 from lastgood_server.chaos.demo.game import PRICE, Game
-from lastgood_server.chaos.demo.stage import DemoStage, StepResult
+from lastgood_server.chaos.demo.recording import asciicast_lines
+from lastgood_server.chaos.demo.stage import DemoStage, StepResult, command_lines
 from lastgood_server.chaos.demo.steps import PAGE, ROUNDS, corrupting_writes
 from lastgood_server.chaos.demo.story import remove_user_settings
 
@@ -16,6 +20,22 @@ def test_settings_of_clients_and_nodes_are_removed():
     environ = {"PATH": "/bin", "LASTGOOD_TOKEN_FILE": "admin.token", "LASTGOOD_LEVEL_MAX": "3"}
     assert remove_user_settings(environ) == ["LASTGOOD_LEVEL_MAX", "LASTGOOD_TOKEN_FILE"]
     assert environ == {"PATH": "/bin"}
+
+
+def test_long_command_fits_the_terminal_and_can_be_pasted():
+    words = ["lastgood", "rollback", "--prefix", "arena-", "--where", "gold < 0", "--by", "arena 1.1", "--dry-run"]
+    lines = command_lines(words, 40)
+    assert max(map(len, lines)) <= 40
+    assert shlex.split("\n".join(lines).replace("\\\n", "")) == ["$", *words]
+
+
+def test_recording_has_the_text_of_the_run_and_refuses_long_lines():
+    output = "1. A step.\n   $ lastgood get \\\n       --json\n   ok   it holds\n\nevery check held: 1 of 1"
+    _, *frames = map(json.loads, asciicast_lines(output))
+    assert len(frames) == 2
+    assert click.unstyle("".join(text for _, _, text in frames)).replace("\r", "") == output
+    with pytest.raises(ValueError, match="81 columns"):
+        list(asciicast_lines("x" * 81))
 
 
 def test_game_is_deterministic_and_only_v3_creates_debts():
