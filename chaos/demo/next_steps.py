@@ -57,13 +57,13 @@ def print_next_steps(
         say("\nTo try this yourself, start a cluster that runs until `lastgood down`:\n")
         commands += SUGGESTED_COMMANDS.splitlines()
     else:
-        say(f"\nThe cluster is still running, with its data in {kept_cluster.folder.parent}.")
-        say(f"Investigate in the console at {kept_cluster.endpoints[0]}/ui/, or in a shell:\n")
+        say(f"\nThe cluster is still running. Its console is at {kept_cluster.endpoints[0]}/ui/")
+        say("Investigate there or in a shell, and then stop the cluster:\n")
         if not is_default_cluster:
             commands.append(f"export LASTGOOD_ENDPOINTS={kept_cluster.endpoints[0]}")
         commands += INCIDENT_COMMANDS.splitlines() if has_incident else ["lastgood status"]
-        data_option = "" if is_default_cluster else f" --data {shlex.quote(str(kept_cluster.folder))}"
-        commands.append(f"lastgood down{data_option}")
+        # Without --data, this would stop another cluster if the user runs `lastgood up` in the meantime.
+        commands.append(f"lastgood down --data {shlex.quote(str(kept_cluster.folder))}")
     for command in commands:
         say(f"  {command}")
 

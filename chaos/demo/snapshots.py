@@ -20,7 +20,7 @@ ROW: Final = "  {:<2}  {:<18}  {:<11}  {:<11}  {:>10}"
 async def show_snapshots(stage: DemoStage, step: StepResult) -> None:
     """Causes one snapshot for each rule of the policy, and reads the results through a follower."""
     stage.note(
-        f"This map's policy takes a full snapshot when {DIRTY_RATIO:.0%} of its pages have changed, "
+        f"The game's map is set to take a full snapshot when {DIRTY_RATIO:.0%} of its pages have changed, "
         f"or after {VERSIONS_PER_BASELINE} versions."
     )
     policy = {"baseline": "full", "dirty_ratio": DIRTY_RATIO, "lvc_delta": VERSIONS_PER_BASELINE}
