@@ -127,7 +127,7 @@ async def _run_steps(
         if keep:
             say("\nRestarting the nodes without the fault proxies.")
             await asyncio.to_thread(_restart_without_proxies, cluster, fabric)
-            if stage.holds:  # after the restart, which empties the console's chart of changes
+            if stage.holds:  # this step also checks that the restarted nodes accept writes
                 title = f"One more bad deploy, {incident.BAD_PROGRAM}, is left for you to fix."
                 await stage.step(title, incident.leave_incident)
         return stage.holds
