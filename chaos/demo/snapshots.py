@@ -58,9 +58,10 @@ async def show_snapshots(stage: DemoStage, step: StepResult) -> None:
     )
 
     [record] = [record async for record in world.wal(from_lvc=small_write.lvc, limit=1)]
+    before_image = record.before or b""
     stage.note("The write-ahead log keeps the before-image of each write:")
-    stage.note(f'  version {record.lvc} wrote "{NEW_BYTES.decode()}" over "{record.before.decode()}"')
-    step.add_check("the before-image has the bytes that the write replaced", record.before == OLD_BYTES)
+    stage.note(f'  version {record.lvc} wrote "{NEW_BYTES.decode()}" over "{before_image.decode()}"')
+    step.add_check("the before-image has the bytes that the write replaced", before_image == OLD_BYTES)
 
     # The demo sends this request itself, because curl may not be installed.
     path = f"/v1/spaces/{SPACE}/snapshots/{requested.id}/data?length={len(NEW_BYTES)}"
