@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 import shlex
+from collections import deque
 from collections.abc import Sequence
 from difflib import get_close_matches
 from itertools import takewhile
@@ -36,8 +37,37 @@ _SYNONYMS: Final = (
     ("log", "logs"),
     ("changed", "changes"),
 )
-# `state` has no command for these. `state set` differs from `put`, because it neither creates a space nor takes JSON.
-_SHORT_FORMS: Final = {("state", "put"): "put", ("state", "delete"): "delete"}
+# Maps the first words of guesses to the command that they run. Each guess may also use synonyms.
+_ALIASES: Final = {
+    # `state set` is not listed: unlike `put`, it neither creates a space nor takes JSON.
+    "state put": "put",
+    "state delete": "delete",
+    "state log, state history": "log",
+    "edit": "state edit",
+    "undelete": "space restore",
+    "space describe, space inspect, space info": "space show",
+    "snapshot take": "snapshot create",
+    "snapshot status, snapshot inspect, snapshot describe, snapshot info": "snapshot show",
+    "health, ping, cluster health, endpoint health": "status --check",
+    "info, cluster-info, cluster info, endpoint status": "status",
+    "peers, cluster nodes, cluster members, node list, nodes list": "members list",
+    "cluster leader": "leader show",
+    "move-leader, leader transfer": "leader move",
+    "heal": "chaos heal",
+}
+_ALIASES_BY_WORDS: Final = {
+    tuple(guess.split()): command.split() for guesses, command in _ALIASES.items() for guess in guesses.split(", ")
+}
+# Both tables apply only if the command has our option and lacks the guessed one.
+_FORMAT_OPTIONS: Final = ("-o", "-w", "--output", "--format", "--write-out")  # with the value `json`, they mean --json
+_OPTION_ALIASES: Final = {
+    "--max-count": "--limit",
+    "--author": "--by",
+    "--changed-by": "--by",
+    "-d": "--detach",
+    "--daemon": "--detach",
+    "--background": "--detach",
+}
 
 _ROLLBACK: Final = "rollback {SPACE} --to {MOMENT} --dry-run"
 _BACKUP: Final = "backup create {FOLDER} --prefix ''"
@@ -47,7 +77,7 @@ _PUT: Final = "put {SPACE} JSON"
 # Maps the first words of failed commands to suggestions. The words that follow them replace the {PLACEHOLDERS}.
 _SUGGESTIONS: Final[dict[str, tuple[str, ...]]] = {
     "get, mget, hget, hgetall, exists, json.get": ("get {SPACE} [PATH]", "list PREFIX"),
-    "put, hset, mset, incr, json.set, patch, edit": (_PUT, _EDIT),
+    "put, hset, mset, incr, json.set, patch": (_PUT, _EDIT),
     "state set, state create, create, add, new": (_PUT,),
     # Not filled in, because `delete cave gold` may mean only that field.
     "delete, unlink, drop": ("delete SPACE", "state edit SPACE"),
@@ -59,36 +89,30 @@ _SUGGESTIONS: Final[dict[str, tuple[str, ...]]] = {
     "cp, copy, clone, fork, mv, rename": ("space create NEW_SPACE --from {SPACE}",),
     "export, dump": ("get {SPACE} > FILE.json", "list --json > FILE.jsonl", "export {SPACE} FILE"),
     "import, load": ("put {SPACE} FILE.json", "state import FILE.jsonl", "import {SPACE} FILE"),
-    "log, history, blame, versions, state log, state history": ("log {SPACE} {[PATH]}", "changed", "history"),
+    "log, history, blame, versions": ("log {SPACE} {[PATH]}", "changed", "history"),
     "changed": ("changed --prefix {PREFIX}",),
     "events, monitor, subscribe, tail": ("watch {[SPACE]}", "log {SPACE} --follow"),
     "undo, revert, reset, checkout, state rollback, space rollback, snapshot rollback": (_ROLLBACK,),
     "rollout": ("rollback SPACE --to MOMENT --dry-run", "history"),
     "restore, state restore": (_ROLLBACK, "space restore {SPACE}", "backup restore FOLDER {SPACE}"),
-    "undelete": ("space restore {SPACE}",),
     "snapshot restore": ("snapshot restore SPACE SNAPSHOT", "rollback --prefix PREFIX --to LABEL --dry-run"),
     "snapshot": ("snapshot create {SPACE} --label {LABEL}", "snapshot list {SPACE}"),
-    "snapshot take, commit, tag, label": ("snapshot create {SPACE} --label {LABEL}",),
+    "commit, tag, label": ("snapshot create {SPACE} --label {LABEL}",),
     "snapshot save, save, bgsave": ("snapshot create SPACE --label LABEL", "backup create FOLDER --prefix ''"),
-    "snapshot status, snapshot inspect, snapshot describe, snapshot info": ("snapshot show {SPACE} {SNAPSHOT}",),
-    "space describe, space inspect, space info": ("space show {SPACE}",),
     "backup, backup save, sync": (_BACKUP,),
     "kv export": ("kv list {[PREFIX]} --json",),
     "status": ("status", "space show {SPACE}"),
-    "health, ping, endpoint, cluster health": ("status --check",),
-    "info, stats, top, ps, cluster-info, cluster info": ("status",),
-    "nodes, peers, operator, cluster nodes, cluster members, node list, node status, members": ("members list",),
+    "endpoint, stats, top, ps": ("status",),
+    "nodes, operator, node status, members": ("members list",),
     "node add": ("members add {ID} --help",),
     "node remove": ("members remove {ID}",),
-    "leader, cluster leader": ("leader show",),
-    "move-leader, failover, leader transfer": ("leader move {[ID]}",),
+    "leader": ("leader show",),
+    "failover": ("leader move {[ID]}",),
     "start, init, serve, server, agent, run, node start": ("up --detach", "node --help"),
     "cluster up, cluster start, cluster create": ("up --detach",),
     "stop, shutdown, cluster down, cluster stop": ("down",),
     "partition": ("chaos partition {NODE}", "chaos run partition-leader"),
-    "heal": ("chaos heal",),
     "chaos": ("chaos run {SCENARIO}", "chaos list"),
-    "version": ("--version",),
 }
 _SUGGESTIONS_BY_WORDS: Final = {
     tuple(guess.split()): commands for guesses, commands in _SUGGESTIONS.items() for guess in guesses.split(", ")
@@ -96,13 +120,12 @@ _SUGGESTIONS_BY_WORDS: Final = {
 
 # Maps the options of other tools to ours. The first one that the command has is suggested.
 _OPTION_SUGGESTIONS: Final[dict[str, tuple[str, ...]]] = {
-    "-n --max-count --tail --last": ("--limit N",),
-    "-o -w --output --format --write-out": ("--json",),
-    "--author --changed-by --program --user": ("--by PROGRAM",),
+    "-n --tail --last": ("--limit N",),
+    " ".join(_FORMAT_OPTIONS): ("--json",),  # for a format other than `json`
+    "--program --user": ("--by PROGRAM",),
     "--rev --revision --to-revision --version --version-id": ("--at version:N", "--to version:N"),
     "--snapshot --label --time --at": ("--at MOMENT", "--to MOMENT"),
     "-l -m --message --name --tag": ("--label LABEL", "--reason TEXT"),
-    "-d --daemon --background": ("--detach",),
     "--path --field": ("--only PATH",),
     "--from --after": ("--since TIME",),
     "-r --recursive --recurse --all": ("--prefix PREFIX", "--recurse"),
@@ -120,18 +143,30 @@ def _find_command(group: click.Group, context: click.Context, word: str) -> str 
     return next((name for name in (word, *_spellings(word)) if name in names), None)
 
 
+def _replace_alias(root: click.Group, context: click.Context, arguments: Sequence[str]) -> list[str]:
+    if not arguments:
+        return []
+    first_word = _find_command(root, context, arguments[0]) or arguments[0].lower()
+    if command := _ALIASES_BY_WORDS.get((first_word,)):
+        return [*command, *arguments[1:]]
+    if first_word == "nodes" and not _leading_words(arguments[1:]):
+        return ["members", "list", *arguments[1:]]
+    group = root.get_command(context, first_word)
+    if len(arguments) > 1 and arguments[1] not in getattr(group, "commands", ()):
+        for spelling in _spellings(arguments[1]):
+            if command := _ALIASES_BY_WORDS.get((first_word, spelling)):
+                return [*command, *arguments[2:]]
+    return list(arguments)
+
+
 def replace_synonyms(root: click.Group, context: click.Context, arguments: Sequence[str]) -> list[str]:
     """Replaces synonyms in the words that select a command. Arguments and options are never changed."""
-    words = list(arguments)
+    words = _replace_alias(root, context, arguments)
     group: click.Command | None = root
-    for position, word in enumerate(arguments):
+    for position, word in enumerate(words):
         # A subclass has its own rule for unknown words: in `certs new`, the second word is a directory.
         if not isinstance(group, click.Group) or (group is not root and type(group) is not click.Group):
             break
-        if word not in group.list_commands(context) and position == 1:
-            short_form = _SHORT_FORMS.get((words[0], _spellings(word)[0]))
-            if short_form is not None:
-                return [short_form, *words[2:]]
         name = _find_command(group, context, word)
         if name is None:
             break
@@ -141,15 +176,51 @@ def replace_synonyms(root: click.Group, context: click.Context, arguments: Seque
 
 
 def list_by_default(root: click.Group, context: click.Context, arguments: Sequence[str]) -> list[str]:
-    """Reads a plural on its own, such as `snapshots` or `members --json`, as a request for a list."""
-    word, *options = arguments
+    """Reads a plural without a verb, such as `members --json` or `snapshots cave`, as a request for a list."""
+    word, *rest = arguments
     is_plural = word.endswith("s") and len(_spellings(word)) > 1
-    asks_for_commands = context.resilient_parsing or bool({"-h", "--help"} & {*options})  # completion or help
-    if not is_plural or asks_for_commands or _leading_words(options):
+    asks_for_commands = context.resilient_parsing or bool({"-h", "--help"} & {*rest})  # completion or help
+    if not is_plural or asks_for_commands:
         return list(arguments)
-    group = root.get_command(context, _find_command(root, context, word) or "")
-    has_list = isinstance(group, click.Group) and "list" in group.commands
-    return [word, "list", *options] if has_list else list(arguments)
+    group_name = _find_command(root, context, word) or ""
+    group = root.get_command(context, group_name)
+    if not isinstance(group, click.Group) or "list" not in group.commands:
+        return list(arguments)
+    if names := _leading_words(rest):
+        takes_name = any(isinstance(parameter, click.Argument) for parameter in group.commands["list"].params)
+        is_verb = _find_command(group, context, names[0]) is not None or (group_name, names[0]) in _ALIASES_BY_WORDS
+        if is_verb or len(names) > 1 or not takes_name:
+            return list(arguments)
+    return [word, "list", *rest]
+
+
+def replace_option_aliases(root: click.Group, context: click.Context, arguments: Sequence[str]) -> list[str]:
+    """Replaces the options of other tools, such as `-o json`. The values of options and words after `--` are kept."""
+    command: click.Command = root
+    remaining = deque(arguments)
+    words = []
+    while isinstance(command, click.Group) and remaining and (child := command.get_command(context, remaining[0])):
+        command = child
+        words.append(remaining.popleft())
+    if command.ignore_unknown_options:  # its arguments may look like options
+        return list(arguments)
+    options = {name: option for option in command.params if isinstance(option, click.Option) for name in option.opts}
+    format_options = [name for name in _FORMAT_OPTIONS if name not in options and "--json" in options]
+    while remaining and remaining[0] != "--":
+        word = remaining.popleft()
+        name, equals, value = word.partition("=")
+        if name not in options and _OPTION_ALIASES.get(name) in options:
+            name = _OPTION_ALIASES[name]
+            word = name + equals + value
+        if word in format_options and remaining and remaining[0] == "json":
+            remaining.popleft()
+            word = "--json"
+        elif (name in format_options and value == "json") or (word[:2] in format_options and word[2:] == "json"):
+            word = "--json"
+        words.append(word)
+        if word in options and not options[word].is_flag and remaining:
+            words.append(remaining.popleft())
+    return [*words, *remaining]
 
 
 def suggest_for_noun(context: click.Context, verb: str, words: Sequence[str]) -> list[str]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import re
 import sys
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
@@ -14,10 +15,10 @@ import click
 import lastgood
 from lastgood_server.cluster.api.route_groups import operations_by_title
 from lastgood_server.cluster.telemetry.metrics import Metrics
-from lastgood_server.tools.cli.main import cli
+from lastgood_server.tools.cli.main import SECTIONS, cli
 
 GENERATED_NOTICE: Final = "Generated from the code by `make reference`; do not edit."
-SHARED_OPTION_USES_MIN: Final = 20  # an option is listed if at least this many commands have it
+SHARED_OPTION_USES_MIN: Final = 20  # an option is described only once if at least this many commands have it
 EVERYDAY_METHODS: Final[dict[type, str]] = {
     lastgood.Store: "space get put delete states snapshot_many changed rollback repair",
     lastgood.Space: "load save change log diff_state snapshot snapshots rollback",
@@ -49,23 +50,56 @@ def runnable_commands(command: click.Command, context: click.Context) -> Iterato
 
 
 def commands_page() -> str:
-    option_counts: Counter[tuple[str, str]] = Counter()
-    command_rows = []
-    for command, context in runnable_commands(cli, click.Context(cli, info_name="lastgood")):
-        for parameter in command.params:
-            if isinstance(parameter, click.Option) and (record := parameter.get_help_record(context)):
-                option_counts[record] += 1
-        arguments = [piece for piece in command.collect_usage_pieces(context) if piece != command.options_metavar]
-        usage = " ".join([context.command_path.removeprefix("lastgood "), *arguments])
-        command_rows.append((f"`{usage}`", first_paragraph(command.help)))
-    option_rows = [
-        (f"`{name}`", text) for (name, text), count in option_counts.items() if count >= SHARED_OPTION_USES_MIN
-    ]
-    return (
-        f"# Commands\n\n{GENERATED_NOTICE} Run a command with `--help` to see its options and examples.\n\n"
-        f"{markdown_table(('command', 'purpose'), command_rows)}\n"
-        f"Most commands take these options:\n\n{markdown_table(('option', 'meaning'), option_rows)}"
+    commands = list(runnable_commands(cli, click.Context(cli, info_name="lastgood")))
+    option_counts = Counter(option for command, context in commands for option in _options(command, context))
+    shared_options = [option for option, count in option_counts.items() if count >= SHARED_OPTION_USES_MIN]
+    page = (
+        f"# Commands\n\n{GENERATED_NOTICE} Run a command with `--help` to see examples.\n\n"
+        f"{markdown_table(('section', 'commands'), _command_index(commands))}\n"
+        f"## Common options\n\nEach command lists the ones that it accepts.\n\n{_options_table(shared_options)}"
     )
+    for title, names in SECTIONS.items():
+        page += f"\n## {title}\n"
+        for command, context in commands:
+            if context.command_path.split()[1] in names:
+                page += _command_section(command, context, shared_options)
+    return page
+
+
+def _command_index(commands: list[tuple[click.Command, click.Context]]) -> Iterator[tuple[str, str]]:
+    paths = [context.command_path.split() for _, context in commands]
+    for title, names in SECTIONS.items():
+        anchors = {name: "-".join(next(path for path in paths if path[1] == name)) for name in names}
+        yield title, ", ".join(f"[`{name}`](#{anchor})" for name, anchor in anchors.items())
+
+
+def _command_section(command: click.Command, context: click.Context, shared_options: list[tuple[str, str]]) -> str:
+    arguments = [piece for piece in command.collect_usage_pieces(context) if piece != command.options_metavar]
+    usage = " ".join([context.command_path, *arguments])
+    section = (
+        f"\n### {context.command_path}\n\n```text\n{usage}\n```\n\n{_escape_markup(first_paragraph(command.help))}\n"
+    )
+    options = _options(command, context)
+    if own_options := [option for option in options if option not in shared_options]:
+        section += f"\n{_options_table(own_options)}"
+    if shared_names := [f"`{name.split()[0]}`" for name, text in shared_options if (name, text) in options]:
+        section += f"\n[Common options](#common-options): {', '.join(shared_names)}.\n"
+    return section
+
+
+def _options(command: click.Command, context: click.Context) -> list[tuple[str, str]]:
+    """Returns the syntax and the description of each option that the help shows."""
+    records = (option.get_help_record(context) for option in command.params if isinstance(option, click.Option))
+    return [record for record in records if record is not None]
+
+
+def _options_table(options: list[tuple[str, str]]) -> str:
+    return markdown_table(("option", "meaning"), ((f"`{name}`", _escape_markup(text)) for name, text in options))
+
+
+def _escape_markup(help_text: str) -> str:
+    """Escapes the characters that Markdown would interpret, except in code spans."""
+    return re.sub(r"(`[^`]*`)|[*<]", lambda match: match[1] or {"*": r"\*", "<": "&lt;"}[match[0]], help_text)
 
 
 def first_paragraph(text: str | None) -> str:

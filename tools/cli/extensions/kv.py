@@ -50,8 +50,9 @@ class _DashArgumentsCommand(click.Command):
     Click would interpret the h in such an argument as -h, so only a separate -h is treated as a request for help.
     """
 
+    ignore_unknown_options = True
+
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        ctx.ignore_unknown_options = True
         ctx.help_option_names = ["--help"]
         options_end = args.index("--") if "--" in args else len(args)
         leading_args = ["--help" if argument == "-h" else argument for argument in args[:options_end]]
@@ -208,7 +209,7 @@ def rollback(
                     arguments = f"{undo_option} -- {quoted_prefix}"
                 else:
                     arguments = f"{quoted_prefix} {undo_option}"
-                out.say(f"undo it: lastgood kv rollback {arguments}")
+                out.suggest("undo it:", f"lastgood kv rollback {arguments}")
 
     client.out.document(response, print_text)
 

@@ -91,12 +91,12 @@ def bisect(
         if outcome.changes:
             print_field_changes(client.out, outcome.changes, more=outcome.more)
         else:
-            client.out.say(f"compare with the current state: lastgood sql {space}@{good_version} --diff")
+            client.out.suggest("compare with the current state:", f"lastgood sql {space}@{good_version} --diff")
         if outcome.bad - (outcome.good or 0) > 1:
             client.out.say(
                 f"no testable state is retained between {good_version} and {client.out.version(outcome.bad)}"
             )
-        client.out.say(f"roll back: {client.out.rollback_command(space, good_version)}")
+        client.out.suggest("roll back:", client.out.rollback_command(space, good_version))
 
     client.out.document(outcome, print_text)
 

@@ -84,7 +84,7 @@ def _print_event(out: Output, event: lastgood.Happening) -> None:
     out.paragraph(f"{format_moment(event.at)}  {summary}")
     out.paragraph("; ".join(details), indent="  ")
     if undo_command:
-        out.say(f"  undo: {undo_command}")
+        out.suggest("  undo:", undo_command)
 
 
 def _event_summary(event: lastgood.Happening) -> str:

@@ -78,8 +78,8 @@ def create(
             if client.out.terminal:  # the response does not describe them, because there are too many
                 filters = {"--prefix": prefix, "--label": label}
                 arguments = "".join(f" {name} {shell_quote(value)}" for name, value in filters.items() if value)
-                client.out.say("to see their kinds, reasons and changed pages, run:")
-                client.out.say(f"  lastgood snapshot list{arguments}")
+                introduction = "to see their kinds, reasons and changed pages, run:"
+                client.out.suggest(introduction, f"lastgood snapshot list{arguments}")
         elif client.out.terminal:
             client.out.paragraph(_summary(response.snapshots if isinstance(response, lastgood.Cut) else [response]))
         elif isinstance(response, lastgood.Cut):
@@ -258,7 +258,8 @@ def delete(client: Client, dry_run: bool, **selection: Any) -> None:
 
     restore_hint = client.run_on_space(space, delete_snapshot)
     name = ref.removeprefix("snapshot:")
-    client.out.line({"space": space, "deleted": name}, f"deleted snapshot {name} of {space}{restore_hint}")
+    summary = f"deleted snapshot {name} of {space}{restore_hint}"
+    client.out.document({"space": space, "deleted": name}, lambda: client.out.paragraph(summary))
 
 
 def _select_snapshot(space_at: tuple[str, str | None], ref: str | None) -> tuple[str, str]:

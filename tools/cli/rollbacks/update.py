@@ -354,8 +354,8 @@ def _print_change(out: Output, update: lastgood.Update) -> None:
 def _print_undo(out: Output, update: lastgood.Update) -> None:
     undo_commands = _undo_commands(out, update)
     if out.terminal and len(undo_commands) > SPACES_SHOWN_MAX:
-        out.say(f"undo it: {undo_commands[0]}")
+        out.suggest("undo it:", undo_commands[0])
         out.say(f"for the other spaces, use LEFT SNAPSHOT from `lastgood update show {update.id}`")
     elif undo_commands:
         suffix = ", and each other space to its left snapshot" if len(undo_commands) > SPACES_SHOWN_MAX else ""
-        out.say(f"undo it: {'; '.join(undo_commands[:SPACES_SHOWN_MAX])}{suffix}")
+        out.suggest("undo it:", "; ".join(undo_commands[:SPACES_SHOWN_MAX]) + suffix)

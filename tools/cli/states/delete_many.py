@@ -82,13 +82,17 @@ def _print_result(client: Client, prefix: str, result: SpacesDeleted) -> None:
     if result.restorable is not None and result.restorable < len(result.deleted):
         warn(f"{len(result.deleted) - result.restorable:,} of the deleted spaces cannot be restored")
     if result.since is not None:
-        out.remark("To restore them, with any that other clients deleted under this prefix in the same period:")
-        command = f"  lastgood space restore --prefix {shell_quote(prefix)} --since {result.since}"
+        introduction = "To restore them, with any that other clients deleted under this prefix in the same period:"
+        command = f"lastgood space restore --prefix {shell_quote(prefix)} --since {result.since}"
         if result.until is not None:
             command += f" --until {result.until}"
         if client.cluster is not None:
             command += f" --cluster {shell_quote(client.cluster)}"
-        click.echo(command, err=not out.terminal)
+        if out.terminal:
+            out.suggest(introduction, command)
+        else:
+            out.remark(introduction)
+            click.echo(f"  {command}", err=True)
 
 
 def _print_names(out: Output, verb: str, names: list[str]) -> None:

@@ -127,9 +127,8 @@ def _print_save(out: Output, space: str, older: FieldValue, newer: FieldValue) -
     for change in changes[:LOGGED_FIELDS_MAX]:
         out.say(f"  {change_text(change)}")
     if len(changes) > LOGGED_FIELDS_MAX:
-        out.say(
-            f"  … more fields: lastgood diff {shell_quote(space)} {out.version(older.lvc)} {out.version(newer.lvc)}"
-        )
+        command = f"lastgood diff {shell_quote(space)} {out.version(older.lvc)} {out.version(newer.lvc)}"
+        out.suggest("  … more fields:", command)
 
 
 class _Follower:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 import shlex
 
@@ -10,6 +11,7 @@ import pytest
 from click.shell_completion import ShellComplete
 from click.testing import CliRunner, _NamedTextIOWrapper
 
+from lastgood_server.node.log.levels import RELEASE
 from lastgood_server.tools.cli.guesses import _SUGGESTIONS
 from lastgood_server.tools.cli.main import cli
 
@@ -21,16 +23,28 @@ WORKING_GUESSES = [
     ("member list", "members list"),
     ("member remove n3", "members remove n3"),
     ("cluster status", "status"),
+    ("endpoint health", "status --check"),
+    ("snapshot status cave good", "snapshot show cave good"),
+    ("move-leader n2", "leader move n2"),
+    ("get cave -w json", "get cave --json"),
+    ("member list --write-out=json", "members list --json"),
     # consul
     ("kv set motd hello", "kv put motd hello"),
     ("kv rm motd", "kv delete motd"),
     ("kv ls route/", "kv list route/"),
     ("members", "members list"),
+    ("info", "status"),
     # redis-cli
     ("""set cave '{"gold": 1}'""", """put cave '{"gold": 1}'"""),
     ("GET cave gold", "state show cave gold"),
+    ("PING", "status --check"),
     # kubectl
     ("logs cave", "log cave"),
+    ("get -o json cave", "get cave --json"),
+    ("status -ojson", "status --json"),
+    ("edit cave", "state edit cave"),
+    ("nodes", "members list"),
+    ("node ls", "members list"),
     ("delete cave", "space delete cave"),
     ("spaces get cave", "space show cave"),
     ("token create --role read --name ann", "token new --role read --name ann"),
@@ -39,6 +53,8 @@ WORKING_GUESSES = [
     ("diff cave good", "state diff cave good"),
     ("rm cave", "space delete cave"),
     ("changes", "changed"),
+    ("changed --author ann", "changed --by ann"),
+    ("log cave --max-count=5", "log cave --limit 5"),
     # aws s3
     ("ls room-", "list room-"),
     ("cat cave", "state show cave"),
@@ -48,34 +64,39 @@ WORKING_GUESSES = [
     ("backups ls s3://bucket/backups", "backup list s3://bucket/backups"),
     # by analogy with other commands
     ("snapshots --json", "snapshot list --json"),
+    ("snapshots cave", "snapshot list cave"),
+    ("snapshots cave --output json", "snapshot list cave --json"),
+    ("snapshots take cave", "snapshot create cave"),
+    ("backups /srv/backups", "backup list /srv/backups"),
+    ("undelete cave", "space restore cave"),
+    ("up -d", "up --detach"),
     ("state get cave", "state show cave"),
     ("state put cave 17", "put cave 17"),
     ("state rm cave", "space delete cave"),
     ("get ls rm", "state show ls rm"),
     ("certs new", "certs make new"),
+    # These only look like guesses.
+    ("read cave -o json", "read cave --output=json"),
+    ("rollback cave good --reason -ojson", "rollback cave good --reason=-ojson"),
+    ("kv put flags -ojson", "kv put -- flags -ojson"),
+    ("changed --by --author", "changed --by=--author"),
 ]
 
 # Each guess is followed by a command or an option that its error must show.
 ANSWERED_GUESSES = [
     # etcdctl
-    ("endpoint health", "lastgood status --check"),
     ("snapshot save backup.db", "lastgood backup create FOLDER --prefix ''"),
-    ("snapshot status cave", "lastgood snapshot show cave SNAPSHOT"),
-    ("move-leader n2", "lastgood leader move n2"),
     ("get --prefix room-", "lastgood list PREFIX"),
     ("list --prefix room- --keys-only", "lastgood space list --prefix PREFIX"),
     ("get cave --rev 4", "--at version:N"),
-    ("get cave -w json", "--json"),
+    ("get cave -w yaml", "--json"),
     ("--endpoints db1:7801 get cave", "lastgood get cave --endpoints db1:7801"),
-    ("version", "lastgood --version"),
     # consul
     ("agent -dev", "lastgood up --detach"),
     ("operator raft list-peers", "lastgood members list"),
     ("kv export route/", "lastgood kv list route/ --json"),
-    ("info", "lastgood status"),
     # redis-cli
     ("keys 'room-*'", "lastgood list 'room-*'"),
-    ("PING", "lastgood status --check"),
     ("hget cave gold", "lastgood get cave"),
     ("hset cave gold 5", "lastgood state edit cave"),
     ("set cave gold 5", "lastgood state edit cave"),
@@ -89,10 +110,8 @@ ANSWERED_GUESSES = [
     ("describe space cave", "lastgood space show cave"),
     ("create snapshot cave", "lastgood snapshot create cave"),
     ("delete snapshot cave 1", "lastgood snapshot delete cave 1"),
-    ("edit cave", "lastgood state edit cave"),
     ("rollout undo cave", "lastgood rollback SPACE --to MOMENT --dry-run"),
-    ("nodes", "lastgood members list"),
-    ("node ls", "lastgood members list"),
+    ("nodes drain n1", "lastgood members list"),
     # git
     ("log", "lastgood changed"),
     ("log cave -n 5", "--limit N"),
@@ -102,7 +121,7 @@ ANSWERED_GUESSES = [
     ("tag cave good", "lastgood snapshot create cave --label good"),
     ("revert cave good", "lastgood rollback cave --to good --dry-run"),
     ("restore cave", "lastgood space restore cave"),
-    ("changed --author ann", "--by PROGRAM"),
+    ("changed --user ann", "--by PROGRAM"),
     # aws s3
     ("cp cave hall", "lastgood space create NEW_SPACE --from cave"),
     ("sync /srv/backups", "lastgood backup create /srv/backups --prefix ''"),
@@ -110,6 +129,7 @@ ANSWERED_GUESSES = [
     ("ls --recursive", "--prefix PREFIX"),
     # by analogy with other commands
     ("snapshot cave", "lastgood snapshot create cave --label LABEL"),
+    ("snapshots save cave", "lastgood snapshot create SPACE --label LABEL"),
     ("snapshot lsit", "Did you mean 'list'?"),
     ("snapshot restore --prefix room- good", "lastgood rollback --prefix PREFIX --to LABEL --dry-run"),
     ("snapshot restore @good", "is not of the form SPACE"),
@@ -165,6 +185,17 @@ def test_suggested_command_is_valid(invocations, template):
     command_line = re.sub(r"[{}\[\]]", "", template.partition(" > ")[0])
     result = invoke(re.sub(r"FILE\S*", shlex.quote(__file__), command_line).replace("SCENARIO", "partition-leader"))
     assert result.exit_code == 0, result.stderr
+
+
+def test_words_after_a_double_dash_are_not_read_as_options(invocations):
+    assert invoke("list -- -o json").exit_code == 0
+    [(_, parameters)] = invocations
+    assert not parameters["as_json"]
+
+
+def test_version_command_prints_the_release():
+    assert invoke("version").stdout == invoke("--version").stdout
+    assert json.loads(invoke("version -o json").stdout) == {"version": RELEASE}
 
 
 @pytest.fixture

@@ -1,13 +1,16 @@
 """The committed reference pages match the output of `make reference`."""
 
+import re
 from dataclasses import fields
 from pathlib import Path
 
+import click
 import pytest
 
 import lastgood
 from lastgood_server.cluster.config import NodeConfig
-from lastgood_server.tools.cli.reference import PAGES, signature
+from lastgood_server.tools.cli.main import cli
+from lastgood_server.tools.cli.reference import PAGES, runnable_commands, signature
 
 DOCS = Path(__file__).parents[4] / "docs"
 
@@ -15,6 +18,14 @@ DOCS = Path(__file__).parents[4] / "docs"
 @pytest.mark.parametrize("name", PAGES)
 def test_reference_page_is_up_to_date(name):
     assert (DOCS / name).read_text(encoding="utf-8") == PAGES[name](), "run `make regenerate`"
+
+
+def test_command_reference_lists_each_option_under_its_command():
+    sections = dict(section.split("\n", 1) for section in PAGES["commands.md"]().split("\n### ")[1:])
+    for command, context in runnable_commands(cli, click.Context(cli, info_name="lastgood")):
+        listed = set(re.findall(r"--[\w-]+", sections[context.command_path]))
+        options = [option for option in command.params if isinstance(option, click.Option) and not option.hidden]
+        assert [option.name for option in options if listed.isdisjoint(option.opts)] == [], context.command_path
 
 
 def test_signature_shows_defaults_and_keyword_only_parameters():

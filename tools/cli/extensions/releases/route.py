@@ -96,10 +96,11 @@ def rollback(client: Client, service: str, spaces: bool, reason: str) -> None:
     text = f"all users are routed to {report.version}: {space_count} rolled back"
     if report.writes is not None:
         text += f", by {report.writes:,} change{'' if report.writes == 1 else 's'} in all"
-    if report.undo is not None:
-        label = "undo" if client.out.terminal else "what was there"  # Scripts depend on the released wording.
-        text += f"; {label}: lastgood rollback {report.undo}"
-    client.out.line(report, text)
+    if report.undo is None:
+        client.out.line(report, text)
+        return
+    label = "undo" if client.out.terminal else "what was there"  # Scripts depend on the released wording.
+    client.out.document(report, lambda: client.out.suggest(f"{text}; {label}:", f"lastgood rollback {report.undo}"))
 
 
 @route.command("pause", epilog="\b\nExample:\n  lastgood route pause shop --reason 'Ann looks at the orders'")
