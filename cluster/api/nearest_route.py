@@ -18,7 +18,6 @@ _SYNONYMS: Final = {
     "statu": {"cluster"},
     "node": {"cluster"},
     "member": {"cluster"},
-    "health": {"readyz"},
     "healthz": {"readyz"},
     "room": {"space"},
     "doc": {"openapi.json"},

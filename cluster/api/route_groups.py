@@ -21,7 +21,7 @@ _OPERATION_IDS_BY_TITLE: Final = {
         "pinSnapshot unpinSnapshot"
     ),
     "Spaces": "listSpaces getSpace putSpace patchSpace deleteSpace listDeletedSpaces restoreSpace takeOver watchSpaces",
-    "Monitoring": "getCluster getLivez getReadyz getMetrics getEvents listTransfers getToken getOpenapi",
+    "Monitoring": "getCluster getLivez getReadyz getVersion getMetrics getEvents listTransfers getToken getOpenapi",
     "Cluster administration": (
         "getLeader moveLeader addMember getMember updateMember removeMember safeToRestart postVerify getVerify "
         "skipEntry"

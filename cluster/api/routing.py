@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import Final, NamedTuple
 from urllib.parse import unquote
 
 from lastgood.api.operation import REST, Operation
 from lastgood_server.cluster.answer import ProblemError
 from lastgood_server.cluster.api.nearest_route import RouteSuggester
+
+PATH_ALIASES: Final = {"/readyz": "/health"}  # as in etcd, where it also fails without a leader
 
 
 class Route(NamedTuple):
@@ -35,12 +37,14 @@ class Router:
         self._root = _PathNode()
         self._suggester = RouteSuggester(operations)
         for operation in operations:
-            self._add(operation)
+            self._add(operation, operation.path)
+            if alias := PATH_ALIASES.get(operation.path):
+                self._add(operation, alias)
 
-    def _add(self, operation: Operation) -> None:
+    def _add(self, operation: Operation, path: str) -> None:
         node = self._root
         names = []
-        for segment in operation.path.split("/")[1:]:
+        for segment in path.split("/")[1:]:
             if segment == REST:  # a parameter that captures the rest of the path
                 names.append(segment[1:-1])
                 node.captures_rest = True

@@ -7,6 +7,7 @@ import re
 import pytest
 
 from lastgood_server.cluster.api.console import UI_DIRECTORY
+from lastgood_server.node.log.levels import RELEASE
 from tests.contract.api.scripted import running
 from tests.contract.api.tokens import bearer, table
 
@@ -72,3 +73,8 @@ async def test_token_endpoint_reports_name_and_role(guarded, door):
         status, _, body = await guarded.ask("GET", "/v1/token", headers=bearer(role))
         assert (status, body) == (200, {"name": role, "role": role})
     assert (await door.ask("GET", "/v1/token"))[2] == {"name": None, "role": "admin"}
+
+
+async def test_version_endpoint_reports_the_release(guarded, door):
+    assert (await guarded.ask("GET", "/version"))[0] == 401
+    assert (await door.ask("GET", "/version"))[2] == {"version": RELEASE}

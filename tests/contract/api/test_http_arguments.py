@@ -194,7 +194,7 @@ async def test_metrics_are_exported_before_first_use(door):
 
 
 @pytest.mark.parametrize("status", [200, 503])
-@pytest.mark.parametrize("path", ["/livez", "/readyz"])
+@pytest.mark.parametrize("path", ["/livez", "/readyz", "/health"])
 async def test_health_endpoints_return_a_json_list_of_checks_with_either_status(door, path, status):
     checks = [{"name": "leader", "ok": status == 200, "detail": None}]
     door.service.script = lambda op, args: Answer(status, checks)

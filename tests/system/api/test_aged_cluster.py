@@ -196,6 +196,7 @@ SLOW_CASES: Final = {
         Case("GET verify"),
         Case("POST verify", status=202),
         Case("GET /livez"),
+        Case("GET /version"),
         Case("GET /readyz"),
         Case("GET /metrics", steps_max=2 * STEPS_MAX),  # depends on the number of metrics, not on the age
         Case("GET /openapi.json"),

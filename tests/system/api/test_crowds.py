@@ -223,6 +223,7 @@ SLOW_CASES: Final = {
         Case("GET samples", extract=sorted),
         Case("GET verify"),
         Case("GET /livez"),
+        Case("GET /version"),
         Case("GET /readyz", varying="detail"),
         Case("GET /metrics", extract=lambda text: re.findall(rb"^# TYPE .*", text, re.MULTILINE)),
         Case("GET /openapi.json", extract=lambda document: list(document["paths"])),
