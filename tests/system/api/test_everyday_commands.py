@@ -133,7 +133,8 @@ def test_terminal_prints_moments_that_commands_accept(user: User, space: str, te
     report = user.run("rollback", space, "--to", "version:1")
     assert "version:1" in report and user.json("get", space) == {"gold": 17}
     undo_command = f"lastgood rollback {space} --to snapshot:1"
-    assert undo_command in report and undo_command in user.run("history")
+    for output in (report, user.run("history")):
+        assert undo_command in re.sub(r"\\\n +", "", output)  # the long name makes it continue on a second line
     user.run(*undo_command.split()[1:])
     assert user.json("get", space) == {"gold": -1}
     assert user.run("diff", space, "version:1", "snapshot:1") == "gold: 17 → -1\n"
