@@ -112,3 +112,6 @@ export function useMutation() {
   };
   return [state.busy, state.problem, run];
 }
+
+/** A command to paste into a shell. Its lines break between the `parts`, not at the hyphens within them. */
+export const Command = ({ parts }) => html`<code class="command">${parts.map((part, index) => html`${index > 0 && " "}<span>${part}</span>`)}</code>`;

@@ -2,7 +2,7 @@
 import { html, useEffect, useState } from "./html.js";
 import { request, session } from "./session.js";
 import { formatCount, pluralize } from "./format.js";
-import { Dialog, SpaceLinks } from "./components.js";
+import { Command, Dialog, SpaceLinks } from "./components.js";
 import { FieldChanges } from "./state.js";
 
 const EXAMPLES_SHOWN = 20;
@@ -23,10 +23,10 @@ const withPage = (report, page) => ({
 
 const shellQuote = (text) => `'${text.replaceAll("'", "'\\''")}'`;
 
-function Command({ name, add = [], ignore_deleted: ignoresDeleted }) {
-  const options = [...add.map((path) => ` --add ${shellQuote(path)}`), ignoresDeleted ? " --ignore-deleted" : ""].join("");
+function UndoCommand({ name, add = [], ignore_deleted: ignoresDeleted }) {
+  const options = [...add.map((path) => `--add ${shellQuote(path)}`), ignoresDeleted && "--ignore-deleted"].filter(Boolean);
   return html`<p>This command previews the undo; omit <code>--dry-run</code> to apply it:</p>
-    <p><code class="command">lastgood repair ${name} --undo${options} --dry-run</code></p>`;
+    <p><${Command} parts=${[`lastgood repair ${name}`, "--undo", ...options, "--dry-run"]} /></p>`;
 }
 
 /** Requests one page whenever `run` advances, until the last page or an error. Closing the dialog therefore stops it. */
@@ -111,7 +111,7 @@ function UndoInCluster({ name, onClose }) {
       ${problem && html`<p class="trouble" role="alert">${problem.message}</p>
         <p>${isPreview ? "The preview failed, and nothing was changed." : html`<b>The undo may be incomplete.</b> It is confirmed for ${
           pluralize(report.changed, "space")}. It is safe to retry: each space is undone at most once.`}</p>
-        <${Command} name=${name} ...${options} />`}
+        <${UndoCommand} name=${name} ...${options} />`}
       <footer>
         <button type="button" onClick=${onClose}>${isUndoing ? "Stop" : idleCloseLabel}</button>
         ${!report && html`<button class="main">Show what would change</button>`}
@@ -126,7 +126,7 @@ function UndoInCluster({ name, onClose }) {
 
 const UndoInFleet = ({ name, onClose }) => html`<${Dialog} title=${`Undo the repair ${name}`} onClose=${onClose}>
   <p>A repair can span several clusters of the fleet, but the console reaches only its own.</p>
-  <${Command} name=${name} />
+  <${UndoCommand} name=${name} />
   <footer><button type="button" onClick=${onClose}>Close</button></footer>
 <//>`;
 

@@ -3,29 +3,31 @@ import { html, useEffect, useState } from "./html.js";
 import { get, spacePath } from "./session.js";
 import { subscribe } from "./event-stream.js";
 import { clock, useLoad } from "./store.js";
-import { formatCount, formatExactTime, formatTime } from "./format.js";
+import { formatCount, formatExactTime, formatTime, pluralize } from "./format.js";
 import { ErrorMessage, Loading, SearchField, useMutation, WriteButton } from "./components.js";
 import { SelectiveRollbackDialog } from "./rollback-selective.js";
 import { SpaceRollbackDialog } from "./rollback-space.js";
+import { groupSnapshots, isSelectedByLabel } from "./snapshot-groups.js";
 import { Warnings } from "./warnings.js";
 
-const PAGE_SIZE = 50;
+const ROWS_SHOWN = 50;
+const SNAPSHOTS_PER_REQUEST = 1000;  // the limit of the API
 const REQUESTS_PER_PAGE_MAX = 5;
 
 const withoutEmpty = (values) => Object.fromEntries(Object.entries(values).filter(([, value]) => value));
 const statePath = (space, id) => `#/spaces/${encodeURIComponent(space)}?at=${id}`;
 
-/** Returns `{snapshots, next}`. A response may be short or empty although more follow, so it may take several. */
+/** The API orders snapshots by space, so a page must span many spaces to find all those that were taken together. */
 async function loadPage(filters, signal) {
   const snapshots = [];
   let next = filters.after;
-  for (let count = 0; count < REQUESTS_PER_PAGE_MAX && next !== null && snapshots.length < PAGE_SIZE; count++) {
-    const query = new URLSearchParams(withoutEmpty({ ...filters, after: next, limit: PAGE_SIZE - snapshots.length }));
+  for (let count = 0; count < REQUESTS_PER_PAGE_MAX && next !== null; count++) {
+    const query = new URLSearchParams(withoutEmpty({ ...filters, after: next, limit: SNAPSHOTS_PER_REQUEST }));
     const page = await get(`v1/snapshots?${query}`, signal);
     snapshots.push(...page.snapshots);
     next = page.next;
   }
-  return { snapshots, next };
+  return { snapshots, next, groups: groupSnapshots(snapshots), isPartial: !!filters.after || next !== null };
 }
 
 /** Returns the `info` and `moment` for a SpaceRollbackDialog. */
@@ -35,7 +37,11 @@ async function loadRollbackTarget({ space, uid, id, label, created }) {
   return { info, moment: { ref: `${id}`, at: created, name: label ? `@${label}` : `snapshot ${id}` } };
 }
 
-const Row = ({ snapshot, onRollBack }) => html`<tr>
+const TakenCell = ({ snapshot: { created, expires } }) => html`
+  <td><time datetime=${created} title=${created}>${formatExactTime(created, clock.now())}</time>
+    ${expires && html` <span class="dim spare">expires ${formatTime(expires, clock.now())}</span>`}</td>`;
+
+const Row = ({ snapshot, isMember, onRollBack }) => html`<tr class=${isMember ? "member" : undefined}>
   <th scope="row"><a href=${`#/spaces/${encodeURIComponent(snapshot.space)}`}>${snapshot.space}</a></th>
   <td><a class="one" href=${statePath(snapshot.space, snapshot.id)} title="Show the state in this snapshot">
     ${snapshot.id}${snapshot.label && ` @${snapshot.label}`}</a>${" "}
@@ -43,10 +49,53 @@ const Row = ({ snapshot, onRollBack }) => html`<tr>
   <td class="spare">${snapshot.kind}</td>
   <td class="spare">${snapshot.reason}</td>
   <td class="number spare">${formatCount(snapshot.dirty_pages)} of ${formatCount(snapshot.pages)}</td>
-  <td><time datetime=${snapshot.created} title=${snapshot.created}>${formatExactTime(snapshot.created, clock.now())}</time>
-    ${snapshot.expires && html` <span class="dim spare">expires ${formatTime(snapshot.expires, clock.now())}</span>`}</td>
-  <td><${WriteButton} onClick=${onRollBack}>Roll back …<//></td>
+  <${TakenCell} snapshot=${snapshot} />
+  <td><${WriteButton} onClick=${() => onRollBack(snapshot)}>Roll back …<//></td>
 </tr>`;
+
+const MoreRow = ({ hiddenCount, isMember, onClick }) => hiddenCount > 0 && html`<tr class=${isMember ? "member" : undefined}>
+  <th colspan="7"><button type="button" onClick=${onClick}>Show ${Math.min(hiddenCount, ROWS_SHOWN)} more</button></th></tr>`;
+
+/** Snapshots that were taken together. If `isPartial`, other pages may have more of them. */
+function GroupRows({ group: { snapshots, prefix }, isPartial, onRollBack, onRollBackAll }) {
+  const [shownCount, setShownCount] = useState(0);
+  const [{ label }] = snapshots;
+  const distinct = (field) => [...new Set(snapshots.map((snapshot) => snapshot[field]))].join(", ");
+  const total = (field) => formatCount(snapshots.reduce((sum, snapshot) => sum + snapshot[field], 0));
+  const pinnedCount = snapshots.filter(({ pins }) => pins.length).length;
+  return html`<tr>
+    <th scope="row"><button type="button" class="expand" aria-expanded=${shownCount > 0}
+      onClick=${() => setShownCount(shownCount ? 0 : ROWS_SHOWN)}>${shownCount ? "▾" : "▸"} ${prefix && `${prefix}* `}
+      <span class="dim">${pluralize(snapshots.length, "space")}${isPartial && " on this page"}</span></button></th>
+    <td>${label && html`<span class="one">@${label}</span> `}
+      ${pinnedCount > 0 && html`<span class="badge">${formatCount(pinnedCount)} pinned</span>`}</td>
+    <td class="spare">${distinct("kind")}</td>
+    <td class="spare">${distinct("reason")}</td>
+    <td class="number spare">${total("dirty_pages")} of ${total("pages")}</td>
+    <${TakenCell} snapshot=${snapshots[0]} />
+    <td>${onRollBackAll && html`<${WriteButton} onClick=${() => onRollBackAll({ prefix, label })}>Roll back …<//>`}</td>
+  </tr>
+  ${snapshots.slice(0, shownCount).map((snapshot) => html`
+    <${Row} key=${`${snapshot.uid}/${snapshot.id}`} snapshot=${snapshot} isMember onRollBack=${onRollBack} />`)}
+  ${shownCount > 0 && html`
+    <${MoreRow} hiddenCount=${snapshots.length - shownCount} isMember onClick=${() => setShownCount(shownCount + ROWS_SHOWN)} />`}`;
+}
+
+function SnapshotTable({ page: { snapshots, groups, isPartial }, isStale, onRollBack, onRollBackAll }) {
+  const [shownCount, setShownCount] = useState(ROWS_SHOWN);
+  const rowsOf = (group) => group.snapshots.length === 1
+    ? html`<${Row} key=${group.key} snapshot=${group.snapshots[0]} onRollBack=${onRollBack} />`
+    : html`<${GroupRows} key=${group.key} group=${group} isPartial=${isPartial} onRollBack=${onRollBack}
+      onRollBackAll=${!isPartial && isSelectedByLabel(group, snapshots) && onRollBackAll} />`;
+  return html`
+    ${isPartial && html`<p class="dim">This page covers only the spaces from ${snapshots[0].space} to ${snapshots.at(-1).space}.</p>`}
+    <div class="wide"><table class="snapshots" aria-busy=${isStale}>
+      <thead><tr><th>Space</th><th>Snapshot</th><th class="spare">Kind</th><th class="spare">Reason</th>
+        <th class="number spare">Changed pages</th><th>Taken</th><th></th></tr></thead>
+      <tbody>${groups.slice(0, shownCount).map(rowsOf)}
+        <${MoreRow} hiddenCount=${groups.length - shownCount} onClick=${() => setShownCount(shownCount + ROWS_SHOWN)} /></tbody>
+    </table></div>`;
+}
 
 function EmptyMessage({ isFiltered, hasMore }) {
   if (hasMore) return html`<p class="dim">No snapshot has matched so far. “Next” searches more spaces.</p>`;
@@ -67,7 +116,7 @@ export function Snapshots({ prefix = "", label = "", after = "", navigate }) {
   useEffect(() => subscribe((event) => (!event || /^(spaces|rollback)\./.test(event.type)) && reload()), []);
   const [target, setTarget] = useState(null);
   const [lastRollback, setLastRollback] = useState(null);
-  const [isRollingBackAll, setRollingBackAll] = useState(false);
+  const [bulkTarget, setBulkTarget] = useState(null);  // {prefix, label}
   const [, targetProblem, run] = useMutation();
   const updateQuery = (changes, replace) => navigate("snapshots", withoutEmpty({ prefix, label, ...changes }), replace);
   const finishRollback = (response) => {
@@ -80,23 +129,19 @@ export function Snapshots({ prefix = "", label = "", after = "", navigate }) {
       <${SearchField} text=${prefix} label="Prefix of the spaces" onSearch=${(text) => updateQuery({ prefix: text.trim() }, true)} />
       <${SearchField} text=${label} label="Label" onSearch=${(text) => updateQuery({ label: text }, true)} />
       ${!isStale && bareLabel && value.snapshots.length > 0 && html`
-        <${WriteButton} id="roll-back-all" onClick=${() => setRollingBackAll(true)}>Roll back all to @${bareLabel} …<//>`}
+        <${WriteButton} id="roll-back-all" onClick=${() => setBulkTarget({ prefix, label: bareLabel })}>Roll back all to @${bareLabel} …<//>`}
     </header>
     <${Loading} value=${value} problem=${problem} />
     <${ErrorMessage} problem=${targetProblem} />
     ${lastRollback && html`<${RollbackResult} ...${lastRollback} />`}
     ${!isStale && !value.snapshots.length && html`<${EmptyMessage} isFiltered=${prefix || label || after} hasMore=${value.next !== null} />`}
-    ${value?.snapshots.length > 0 && html`<div class="wide"><table class="snapshots" aria-busy=${isStale}>
-      <thead><tr><th>Space</th><th>Snapshot</th><th class="spare">Kind</th><th class="spare">Reason</th>
-        <th class="number spare">Changed pages</th><th>Taken</th><th></th></tr></thead>
-      <tbody>${value.snapshots.map((snapshot) => html`<${Row} key=${`${snapshot.uid}/${snapshot.id}`} snapshot=${snapshot}
-        onRollBack=${async () => setTarget(await run(() => loadRollbackTarget(snapshot)))} />`)}</tbody>
-    </table></div>`}
+    ${value?.snapshots.length > 0 && html`<${SnapshotTable} page=${value} isStale=${isStale} onRollBackAll=${setBulkTarget}
+      onRollBack=${async (snapshot) => setTarget(await run(() => loadRollbackTarget(snapshot)))} />`}
     <nav class="pages" aria-label="Pages">
       ${after && html`<button type="button" onClick=${() => updateQuery({})}>First page</button>`}
       ${!isStale && value.next !== null && html`<button type="button" onClick=${() => updateQuery({ after: value.next })}>Next</button>`}
     </nav>
     ${target && html`<${SpaceRollbackDialog} ...${target} onClose=${() => setTarget(null)} onDone=${finishRollback} />`}
-    ${isRollingBackAll && html`
-      <${SelectiveRollbackDialog} prefix=${prefix} since=${`@${bareLabel}`} onClose=${() => setRollingBackAll(false)} />`}`;
+    ${bulkTarget && html`
+      <${SelectiveRollbackDialog} prefix=${bulkTarget.prefix} since=${`@${bulkTarget.label}`} onClose=${() => setBulkTarget(null)} />`}`;
 }

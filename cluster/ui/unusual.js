@@ -3,7 +3,7 @@ import { html, useEffect, useRef, useState } from "./html.js";
 import { get } from "./session.js";
 import { useLoad } from "./store.js";
 import { formatCount, pluralize } from "./format.js";
-import { ErrorMessage, SpaceLinks, WriteButton } from "./components.js";
+import { Command, ErrorMessage, SpaceLinks, WriteButton } from "./components.js";
 import { SelectiveRollbackDialog } from "./rollback-selective.js";
 
 const Example = ({ space, lvc, before, after }) => html`
@@ -22,7 +22,7 @@ function RepairSuggestion({ comparison: { by, before, last, deleted, unusual }, 
     "--run 'python3 fix.py'", "--dry-run"];
   return html`<p>A repair keeps all valid changes. Write <code>fix.py</code> as <code>lastgood repair --help</code>${" "}
       describes${stepFields && html`, add to <code>--step-fields</code> any other fields that it reads from the steps`}, and preview it:</p>
-    <p><code class="command">lastgood repair ${name} ${options.filter(Boolean).join(" ")}</code></p>
+    <p><${Command} parts=${[`lastgood repair ${name}`, ...options.filter(Boolean)]} /></p>
     ${deleted > 0 && html`<p class="dim"><code>--ignore-deleted</code> is omitted, because ${by} may have deleted${" "}
       ${pluralize(deleted, "space")} by mistake. The repair lists deleted spaces. Restore them, or add the option if they${" "}
       were closed normally.</p>`}`;
@@ -67,11 +67,11 @@ export function UnusualChanges({ by, since, until, prefix, onClose }) {
     ${!comparison && !problem && html`<p class="dim">Comparing saves …</p>`}
     ${comparison && html`
       <p>${comparison.summary}</p>
-      ${comparison.unusual.length > 0 && html`<${RepairSuggestion} comparison=${comparison} prefix=${prefix} />`}
       <${FieldTable} comparison=${comparison} onPreview=${preview} />
       ${comparison.new_fields.length > 0 && html`<p>New fields: ${comparison.new_fields.map((path) => html`
         <code>${path}</code> `)}</p>`}
-      ${comparison.notes.map((note) => html`<p class="dim">${note}</p>`)}`}
+      ${comparison.notes.map((note) => html`<p class="dim">${note}</p>`)}
+      ${comparison.unusual.length > 0 && html`<${RepairSuggestion} comparison=${comparison} prefix=${prefix} />`}`}
     ${suggestion && html`<${SelectiveRollbackDialog} prefix=${prefix} since=${comparison.before ?? ""} by=${by}
       suggestion=${suggestion} onClose=${() => setSuggestion(null)} />`}
   </section>`;
