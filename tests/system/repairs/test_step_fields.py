@@ -138,7 +138,6 @@ async def test_command_checks_its_options_and_repairs(store, whole, tmp_path):
 
 
 async def test_steps_are_read_from_all_nodes_except_one_that_is_down(store, whole, monkeypatch):
-    monkeypatch.setattr("lastgood.repair.run.CONCURRENT_SMALL_SPACES", 8)
     scene = await scene_with_bonus(store, 60, slice(None))
     attempts = Counter()
     run_attempt = http_client._Attempt.run
