@@ -98,7 +98,10 @@ def batch_for_gaps(runs: ChangesDatabase, gaps: Sequence[Gap], since_ms: int, un
         if nbytes >= PARCEL_BYTES and block_id not in runs_by_block:
             break
         runs_by_block.setdefault(block_id, {}).update(((run.uid, run.base_lvc), run) for run in group)
-        nbytes += sum(run.nbytes for run in group)
+        block, _ = runs.block_of(group[0])
+        # In the block of one space, the first run is charged for the state, but any other is sent with a state too.
+        is_exclusive = all(uid == group[0].uid for uid, _ in block.run_indexes)
+        nbytes += block.nbytes if is_exclusive else sum(run.nbytes for run in group)
 
     batch = RunBatch([], [])
     for block_id, runs_by_key in runs_by_block.items():
