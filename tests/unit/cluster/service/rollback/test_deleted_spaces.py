@@ -116,6 +116,11 @@ async def test_risk_of_a_purge_depends_on_the_disks_of_the_leader_and_a_quorum(l
     assert (await leader.ask(prefix="match-", to="@good", dry_run=True)).deletion_risk == risk
 
 
+async def test_leader_warns_after_it_has_refused_a_large_write_although_no_disk_is_full(leader):
+    leader.parts.disks.lacks_disk_space = True
+    assert (await leader.ask(prefix="match-", to="@good")).deletion_risk == FULL_DISK
+
+
 async def test_undo_names_the_spaces_that_a_full_disk_has_purged(leader):
     result = await leader.ask(prefix="match-", to="@good")
     leader.one(ops.RestoreSpaceOp("match-1"))
