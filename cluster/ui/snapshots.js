@@ -7,7 +7,7 @@ import { formatCount, formatExactTime, formatTime, pluralize } from "./format.js
 import { ErrorMessage, Loading, SearchField, useMutation, WriteButton } from "./components.js";
 import { SelectiveRollbackDialog } from "./rollback-selective.js";
 import { SpaceRollbackDialog } from "./rollback-space.js";
-import { groupSnapshots, isSelectedByLabel } from "./snapshot-groups.js";
+import { groupSnapshots } from "./snapshot-groups.js";
 import { Warnings } from "./warnings.js";
 
 const ROWS_SHOWN = 50;
@@ -57,7 +57,7 @@ const MoreRow = ({ hiddenCount, isMember, onClick }) => hiddenCount > 0 && html`
   <th colspan="7"><button type="button" onClick=${onClick}>Show ${Math.min(hiddenCount, ROWS_SHOWN)} more</button></th></tr>`;
 
 /** Snapshots that were taken together. If `isPartial`, other pages may have more of them. */
-function GroupRows({ group: { snapshots, prefix }, isPartial, onRollBack, onRollBackAll }) {
+function GroupRows({ group: { snapshots }, isPartial, onRollBack, onFilterByLabel }) {
   const [shownCount, setShownCount] = useState(0);
   const [{ label }] = snapshots;
   const distinct = (field) => [...new Set(snapshots.map((snapshot) => snapshot[field]))].join(", ");
@@ -65,7 +65,7 @@ function GroupRows({ group: { snapshots, prefix }, isPartial, onRollBack, onRoll
   const pinnedCount = snapshots.filter(({ pins }) => pins.length).length;
   return html`<tr>
     <th scope="row"><button type="button" class="expand" aria-expanded=${shownCount > 0}
-      onClick=${() => setShownCount(shownCount ? 0 : ROWS_SHOWN)}>${shownCount ? "▾" : "▸"} ${prefix && `${prefix}* `}
+      onClick=${() => setShownCount(shownCount ? 0 : ROWS_SHOWN)}>${shownCount ? "▾" : "▸"} ${`${snapshots[0].space} … ${snapshots.at(-1).space} `}
       <span class="dim">${pluralize(snapshots.length, "space")}${isPartial && " on this page"}</span></button></th>
     <td>${label && html`<span class="one">@${label}</span> `}
       ${pinnedCount > 0 && html`<span class="badge">${formatCount(pinnedCount)} pinned</span>`}</td>
@@ -73,7 +73,7 @@ function GroupRows({ group: { snapshots, prefix }, isPartial, onRollBack, onRoll
     <td class="spare">${distinct("reason")}</td>
     <td class="number spare">${total("dirty_pages")} of ${total("pages")}</td>
     <${TakenCell} snapshot=${snapshots[0]} />
-    <td>${onRollBackAll && html`<${WriteButton} onClick=${() => onRollBackAll({ prefix, label })}>Roll back …<//>`}</td>
+    <td>${label && onFilterByLabel && html`<button type="button" onClick=${() => onFilterByLabel(label)}>Select label</button>`}</td>
   </tr>
   ${snapshots.slice(0, shownCount).map((snapshot) => html`
     <${Row} key=${`${snapshot.uid}/${snapshot.id}`} snapshot=${snapshot} isMember onRollBack=${onRollBack} />`)}
@@ -81,12 +81,12 @@ function GroupRows({ group: { snapshots, prefix }, isPartial, onRollBack, onRoll
     <${MoreRow} hiddenCount=${snapshots.length - shownCount} isMember onClick=${() => setShownCount(shownCount + ROWS_SHOWN)} />`}`;
 }
 
-function SnapshotTable({ page: { snapshots, groups, isPartial }, isStale, onRollBack, onRollBackAll }) {
+function SnapshotTable({ page: { snapshots, groups, isPartial }, isStale, onRollBack, onFilterByLabel }) {
   const [shownCount, setShownCount] = useState(ROWS_SHOWN);
   const rowsOf = (group) => group.snapshots.length === 1
     ? html`<${Row} key=${group.key} snapshot=${group.snapshots[0]} onRollBack=${onRollBack} />`
     : html`<${GroupRows} key=${group.key} group=${group} isPartial=${isPartial} onRollBack=${onRollBack}
-      onRollBackAll=${!isPartial && isSelectedByLabel(group, snapshots) && onRollBackAll} />`;
+      onFilterByLabel=${onFilterByLabel} />`;
   return html`
     ${isPartial && html`<p class="dim">This page covers only the spaces from ${snapshots[0].space} to ${snapshots.at(-1).space}.</p>`}
     <div class="wide"><table class="snapshots" aria-busy=${isStale}>
@@ -135,7 +135,8 @@ export function Snapshots({ prefix = "", label = "", after = "", navigate }) {
     <${ErrorMessage} problem=${targetProblem} />
     ${lastRollback && html`<${RollbackResult} ...${lastRollback} />`}
     ${!isStale && !value.snapshots.length && html`<${EmptyMessage} isFiltered=${prefix || label || after} hasMore=${value.next !== null} />`}
-    ${value?.snapshots.length > 0 && html`<${SnapshotTable} page=${value} isStale=${isStale} onRollBackAll=${setBulkTarget}
+    ${value?.snapshots.length > 0 && html`<${SnapshotTable} page=${value} isStale=${isStale}
+      onFilterByLabel=${!bareLabel && ((text) => updateQuery({ label: text }))}
       onRollBack=${async (snapshot) => setTarget(await run(() => loadRollbackTarget(snapshot)))} />`}
     <nav class="pages" aria-label="Pages">
       ${after && html`<button type="button" onClick=${() => updateQuery({})}>First page</button>`}
