@@ -50,6 +50,10 @@ class QueryLink:
                 connection.send(frames.encode_frame(FrameKind.BYE, 0))
             connection.release()
 
+    def __del__(self) -> None:
+        """The link of a cancelled request is dropped by its thread, when the event loop may already have ended."""
+        self.close()
+
     def _exchange(self, query: bytes) -> bytearray:
         try:
             connection = self._connection or self._connect()
