@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
-from asyncio.events import _set_running_loop
+from asyncio.events import _get_running_loop, _set_running_loop
 from collections import deque
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final
@@ -171,14 +171,22 @@ class NodeLoop(asyncio.AbstractEventLoop):
 
     def end(self) -> None:
         """Unwinds the coroutines of a dead process now, and not at garbage collection."""
-        for task in list(self._tasks):
-            coro: Any = task.get_coro()
-            for _ in range(UNWOUND_MAX):
-                try:
-                    coro.throw(Killed(self.life.name))
-                except BaseException:
-                    break
+        outer_loop = _get_running_loop()
+        _set_running_loop(self)  # a `finally` block may start further tasks, which must be unwound as well
+        unwound_count = 0
+        while new_tasks := list(self._tasks)[unwound_count:]:
+            unwound_count += len(new_tasks)
+            for task in new_tasks:
+                self._unwind(task.get_coro())
+        _set_running_loop(outer_loop)
         self._ready.clear()
+
+    def _unwind(self, coro: Any) -> None:
+        for _ in range(UNWOUND_MAX):
+            try:
+                coro.throw(Killed(self.life.name))
+            except BaseException:
+                break
 
     def get_debug(self) -> bool:
         return False

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import random
 
 import pytest
@@ -140,6 +141,23 @@ def test_killed_process_only_unwinds_its_coroutines():
     loop.end()
     place.run(5.0)
     assert seen == ["unwound"]
+
+
+def test_killed_process_also_unwinds_the_tasks_that_its_cleanup_starts():
+    place, cleanup = Place(), asyncio.sleep(1)
+
+    async def work():
+        try:
+            await asyncio.sleep(1)
+        finally:
+            await asyncio.gather(cleanup)
+
+    life, loop = place.lives["a"], place.loops["a"]
+    life.after(0.0, lambda: loop.create_task(work()))
+    place.run(0.5)
+    life.end()
+    loop.end()
+    assert inspect.getcoroutinestate(cleanup) == inspect.CORO_CLOSED
 
 
 def test_process_is_killed_before_chosen_side_effect():
