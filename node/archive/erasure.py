@@ -38,10 +38,11 @@ def heads_losing_anchor(samples: SamplesDatabase, before_ms: int, exact_bytes_ma
 
 def erase(archive: Archive, before_ms: int, exact_bytes_max: int) -> Iterator[None]:
     """Deletes all states that were replaced before `before_ms`, and the changes that replaced them."""
-    query = "SELECT DISTINCT block FROM run WHERE first_ms < ?"
+    # The second part finds the blocks whose rows were all discarded as corrupt.
+    query = "SELECT block FROM run WHERE first_ms < ? UNION SELECT id FROM block WHERE until_ms < ?"
     # A second pass is needed, because concurrent writes may move runs to another block during the first.
     for _ in range(2):
-        for (block_id,) in archive.changes.do(partial(fetch_rows, query=query, values=(before_ms,)), []):
+        for (block_id,) in archive.changes.do(partial(fetch_rows, query=query, values=(before_ms,) * 2), []):
             archive.changes.do(partial(_erase_runs, block_id=block_id, before_ms=before_ms), None)
             yield None
     for uid in scan_keys(archive.samples, "space", "uid"):
@@ -67,7 +68,7 @@ def _erase_runs(runs: ChangesDatabase, block_id: int, before_ms: int) -> None:
             expired_count = int((draft.records.metadata[:, AT_MS] >= before_ms).argmax())
             with suppress(CorruptDelta):
                 retained_parts.append(slice_draft(draft, lvc + expired_count, run.last_lvc))
-    runs.remove(expired_runs)
+    runs.rewrite_blocks([block_id], without=expired_runs)
     runs.write(retained_parts, spared=False)
     runs.commit()
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from lastgood_server.node.archive import drafts, records
+from lastgood_server.node.archive import drafts, inspection, records
 from lastgood_server.node.archive.file import DAMAGED_DIRECTORY
 from lastgood_server.node.log.commands import RaiseLevel, RollbackOp, TakeSnapshotsOp, Tx
 from lastgood_server.node.log.levels import LEVEL, Build
@@ -98,3 +98,21 @@ async def test_replaced_data_is_erased_after_the_maximum_age(cluster_of, age_s):
         await limited.replace()
         assert await members.fill() == ["complete"] * 2
     assert limited.archivist.retention_by_resolution()[0].reason == ("max_age" if age_s < DAY_S else None)
+
+
+async def test_changes_whose_corrupt_rows_were_discarded_are_erased_too(cluster_of):
+    members = cluster_of({"room": 1_000}, count=1, age_ms_max=3_600_000)
+    (member,), secret = members.all, members.rng.randbytes(3_000)
+
+    def has_secret():
+        return any(secret[800:840] in content for content in member.files().values())
+
+    await members.wait(0)
+    for content in (secret, bytes(len(secret))):
+        members.change(Tx("room", [(1_000, content)]))
+        await members.wait(120)
+    member.archive.changes.opened.execute("UPDATE run SET crc = crc + 1")
+    list(inspection.verify_all_rows(member.archive, lambda problem: None))
+    assert has_secret()
+    await members.wait(3_700)
+    assert not has_secret()
