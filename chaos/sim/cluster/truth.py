@@ -33,6 +33,7 @@ from lastgood_server.chaos.verdict.model import (
 from lastgood_server.node.log.commands import (
     AbortUpdateOp,
     Authored,
+    BulkSnapshotOp,
     Command,
     Configure,
     ConfirmUpdateOp,
@@ -334,6 +335,8 @@ class Truth:
         elif kind is TakeSnapshotsOp and isinstance(outcome, SnapshotsDone):
             self._cut(index, outcome)
             self.many.taken(index, operation, outcome)
+        elif kind is BulkSnapshotOp and isinstance(outcome, SnapshotsDone):
+            self.touch(space.name for space in self.many.below(operation.prefix) if space.uid <= operation.counter)
         elif kind in (DeleteSnapshotOp, PinSnapshotOp, *DELETES, SetPolicyOp):  # after these others may have to go
             self._deleted.add(operation.space)
             self._epoch_first(index, operation, outcome)
