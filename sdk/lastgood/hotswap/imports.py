@@ -241,7 +241,7 @@ def parse_source(text: bytes, attempts_max: int = 5) -> ast.Module:
     except (SyntaxError, ValueError):
         return ast.Module([], [])
     except SystemError:
-        # Python 3.11.7 raises this if another thread or a finalizer calls `ast.parse` at the same time.
+        # Python 3.11.7 intermittently reports a "recursion depth mismatch", probably when two parses overlap.
         if attempts_max == 1:
             raise
         return parse_source(text, attempts_max - 1)
