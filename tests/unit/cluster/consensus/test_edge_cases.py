@@ -97,7 +97,7 @@ def test_read_waiting_for_an_unapplied_entry_times_out() -> None:
     answers: list[int | None] = []
     reads = follower.core.reads
     for _ in range(5):
-        reads._when_applied(leader.log.last_index + 1, answers.append)
+        reads._when_applied(answers.append, leader.log.last_index + 1)
         cluster.run(read_index.APPLY_WAIT_TIMEOUT_S / 10)
     assert answers == []
     cluster.run(read_index.APPLY_WAIT_TIMEOUT_S / 2 + 1)

@@ -146,6 +146,17 @@ def test_leader_responds_to_a_follower_after_confirmation_and_on_the_same_connec
     assert responses == ([] if reconnects else [(7, 4)])
 
 
+def test_leader_responds_to_a_follower_before_it_has_applied_the_index():
+    """Otherwise, a long entry or a backlog on the leader makes the follower report that there is no leader."""
+    leader = established_leader()
+    index = commit(leader, b"job")
+    leader.tick()
+    leader.receive("c", type="read_ask", id=7)
+    leader.receive("b", **next_pong(leader))
+    assert leader.core.applied_index < index
+    assert [response["index"] for response in leader.take("read_answer", "c")] == [index]
+
+
 # ---------------------------------------------------------------- on a follower
 
 

@@ -131,15 +131,11 @@ def test_deposed_leader_responds_to_an_old_read_without_an_append():
     cluster.until(lambda: cluster.leaders() and cluster.leader().core.accepting_writes)
     old = cluster.leader()
     reader = next(member for member in cluster.members.values() if member is not old)
-    cluster.propose(b"job: a long rollback")
-    cluster.run(0.1)
-    reader.core.read_index(lambda index: None)
-    cluster.run(0.02)
+    old.core.reads.on_request(old.core.peers[reader.id], {"type": "read_ask", "id": 1})
     old.core.peers[reader.id].sent_commit_index = 0  # as after a new connection
+    cluster.sent.clear()
     old.core.engine.learn_term(old.core.term + 1)
     old.core.finish_event()
-    cluster.sent.clear()
-    old.machine.jobs_may_end = True
     old.core.tick()
     assert [message["type"] for sender, _, message in cluster.sent if sender == old.id] == ["read_answer"]
     with pytest.raises(InvariantViolation, match="only a leader may send appends"):
