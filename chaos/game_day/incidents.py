@@ -184,7 +184,7 @@ class Incidents:
             drill.findings.append(finding)
             drill.say(f"the guard has ended: {finding.detail}")
         await self._force_and_cut_transfer(victim)
-        await self._operator.run("leader", "move", victim)
+        await self._operator.run("leader", "move", victim, retry_message="did not take over within")
         drill.say(f"{victim} has become the leader")
 
     async def _force_and_cut_transfer(self, victim: str) -> None:

@@ -61,11 +61,16 @@ class Operator:
         return await process.wait(), output.decode()
 
     async def run(
-        self, *arguments: str, token_file: Path | None = None, already_done_message: str | None = None
+        self,
+        *arguments: str,
+        token_file: Path | None = None,
+        already_done_message: str | None = None,
+        retry_message: str | None = None,
     ) -> str:
         """Returns a command's output. Retries a failure during an outage, and raises EventFailed for any other.
 
         `already_done_message` is part of the error message that means that an earlier attempt has succeeded.
+        `retry_message` is part of a refusal that changes nothing, and that an overloaded cluster may give at any time.
         """
         for attempt in range(ATTEMPTS_MAX):
             started_at = time.monotonic()
@@ -73,9 +78,10 @@ class Operator:
             has_succeeded_before = attempt > 0 and already_done_message and already_done_message in output
             if status == 0 or has_succeeded_before:
                 return output
-            if self.outage_ended_at < started_at:
+            is_temporary_refusal = retry_message is not None and retry_message in output
+            if self.outage_ended_at < started_at and not is_temporary_refusal:
                 break
-            self._drill.say(f"`{' '.join(arguments[:2])}` failed during an outage: {output.strip()[-200:]!r}")
+            self._drill.say(f"`{' '.join(arguments[:2])}` will be repeated after: {output.strip()[-200:]!r}")
             while self.outage_ended_at == math.inf:
                 await asyncio.sleep(0.1)
         raise EventFailed(f"`lastgood {' '.join(arguments)}` exited with {status}:\n{output[-1000:]}")
