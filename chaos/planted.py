@@ -29,7 +29,6 @@ from lastgood_server.node.machine import StateMachine
 from lastgood_server.node.pages.digest import page_digest
 from lastgood_server.node.pages.page_table import slot_of
 from lastgood_server.tools.cli.backups import backup_run
-from lastgood_server.wal.checks import Corrupt
 from lastgood_server.wal.undo_log import Extent
 
 DIVERGING_TX_PREFIX: Final = "differs-"
@@ -92,15 +91,20 @@ def closed_room_fails_backup(patches: Patches) -> None:
 
 
 def lost_pieces(patches: Patches) -> None:
-    """At the end of an old undo segment, the archive drops the first pieces of a change and then fails on the rest."""
+    """At the end of an undo segment, the archive drops the first pieces of a change and then fails on the rest.
+
+    The original bug affected only segments from before a restart, which a short run may never have to read.
+    """
     read = records.UndoLogReader.read
 
     def read_or_drop_pieces(self: records.UndoLogReader, extent: Extent) -> Extent | None:
+        rest = None
         try:
-            return read(self, extent)
-        except Corrupt:
-            self._pieces = []
-            raise
+            rest = read(self, extent)
+        finally:
+            if rest is None:
+                self._pieces = []
+        return rest
 
     patches.set(records.UndoLogReader, "read", read_or_drop_pieces)
     patches.set(records, "_is_well_formed", lambda blob: True)
