@@ -51,7 +51,7 @@ class ContentDigest:
                 image.digest = image.digest if cache_packed_digests else None
             else:
                 _hash_all_leaves(image)
-                digests[uid] = _legacy_space_digest(image) if level < PACKED_SPACES else space_digest(image, level, {})
+                digests[uid] = _legacy_space_digest(image) if level < PACKED_SPACES else space_digest(image, level)
         self._space_digests.update(digests, frozen.removed_uids)
         hasher = _STATE_HASHER.copy()
         # `next_blob_number` is excluded, because it differs between nodes.

@@ -28,7 +28,7 @@ from lastgood_server.node.pages.digest import DIGEST_BYTES, leaf_metadata_digest
 from lastgood_server.node.pages.digest_table import DigestTable
 from lastgood_server.node.pages.heap import CorruptSlot
 from lastgood_server.node.pages.page_table import MARKS_OFFSET, SLOTS_OFFSET, Leaf, Leaves
-from lastgood_server.node.state.image import SpaceImage, StateMeta, canonical_meta
+from lastgood_server.node.state.image import SnapshotImage, StateMeta, canonical_meta
 from lastgood_server.node.state.packed import AnyImage, Packed
 from lastgood_server.node.state.packed_digests import packed_digest, small_space_digest
 from lastgood_server.node.state.roots import Task, hash_leaf
@@ -77,8 +77,6 @@ class Auditor:
         self._queued_views: deque[AuditView] = deque()
         self._is_working = False
         self._space_digests = DigestTable()
-        # uid -> snapshot ID -> digest of the snapshot's page table, which never changes
-        self._snapshot_digests: dict[int, dict[int, bytes]] = {}
         self._has_all_digests = False  # whether `_space_digests` is complete
         self.skipped_count = 0  # number of skipped audits
 
@@ -117,15 +115,12 @@ class Auditor:
     def _hash_state(self, view: AuditView) -> bytes | None:
         if view.initial_digests is not None:
             self._space_digests = view.initial_digests
-            self._snapshot_digests = {}
             self._has_all_digests = True
         if not self._has_all_digests:
             return None
-        for uid in view.removed_uids:
-            self._snapshot_digests.pop(uid, None)
         level = view.meta.extended_meta.required_build.level
         self._space_digests.update(
-            {uid: self._hash_space(uid, image, level) for uid, image in view.spaces.items()}, view.removed_uids
+            {uid: space_digest(image, level) for uid, image in view.spaces.items()}, view.removed_uids
         )
         hasher = _STATE_HASHER.copy()
         # The number of the next undo blob is excluded, because it differs between nodes.
@@ -133,37 +128,26 @@ class Auditor:
         self._space_digests.feed(hasher)
         return hasher.digest(DIGEST_BYTES)
 
-    def _hash_space(self, uid: int, image: AnyImage, level: int) -> bytes:
-        snapshot_digests = self._snapshot_digests.pop(uid, {})
-        digest = space_digest(image, level, snapshot_digests)
-        if snapshot_digests and isinstance(image, SpaceImage):
-            snapshot_ids = (snapshot.meta.facts.id for snapshot in image.snapshots)
-            self._snapshot_digests[uid] = {snapshot_id: snapshot_digests[snapshot_id] for snapshot_id in snapshot_ids}
-        return digest
 
-
-def space_digest(image: AnyImage, level: int, snapshot_digests: dict[int, bytes]) -> bytes:
-    """Returns the digest of one space, which does not depend on whether it is packed. Raises CorruptSlot.
-
-    `snapshot_digests` caches the digests of the snapshots' page tables. Missing ones are added, unless the space is
-    small enough to be packed (node/state/packed.py).
-    """
+def space_digest(image: AnyImage, level: int) -> bytes:
+    """Returns the digest of one space, which does not depend on whether it is packed. Raises CorruptSlot."""
     if isinstance(image, Packed):
         return packed_digest(image)
     digest_if_packed = small_space_digest(image) if level >= PACKED_SPACES else None
     if digest_if_packed is not None:
-        snapshot_digests.clear()
         return digest_if_packed
     hasher = _SPACE_HASHER.copy()
     window_bounds = image.window.first_lvc, image.window.count
     hasher.update(_encode((*canonical_meta(image.meta), window_bounds)) + table_digest(image.leaves))
-    for snapshot in image.snapshots:
-        snapshot_id = snapshot.meta.facts.id
-        if snapshot_id not in snapshot_digests:
-            snapshot_digests[snapshot_id] = table_digest(snapshot.leaves)
-        # The root (the digest of the snapshot's content) is omitted, because nodes compute it at different times.
-        hasher.update(_encode(msgspec.structs.replace(snapshot.meta, root=None)) + snapshot_digests[snapshot_id])
+    hasher.update(b"".join([snapshot.digest_input or _cache_digest_input(snapshot) for snapshot in image.snapshots]))
     return hasher.digest(DIGEST_BYTES)
+
+
+def _cache_digest_input(snapshot: SnapshotImage) -> bytes:
+    """Encodes a snapshot once, because every audit and checkpoint hashes all snapshots of a busy space."""
+    # The root (the digest of the snapshot's content) is omitted, because nodes compute it at different times.
+    snapshot.digest_input = _encode(msgspec.structs.replace(snapshot.meta, root=None)) + table_digest(snapshot.leaves)
+    return snapshot.digest_input
 
 
 def table_digest(leaves: Leaves) -> bytes:

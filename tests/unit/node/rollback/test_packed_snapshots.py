@@ -53,7 +53,7 @@ def facts(node: DurableNode):
     for uid in [*registry.spaces.fully_unpacked]:
         registry.spaces.try_evict(uid)
     images = stored_images(node.machine.freeze(whole=True).spaces)
-    return {uid: space_digest(image, registry.level, {}) for uid, image in images.items()}, registry.spaces.snapshots
+    return {uid: space_digest(image, registry.level) for uid, image in images.items()}, registry.spaces.snapshots
 
 
 def used_slots(node: DurableNode) -> int:

@@ -6,6 +6,7 @@ from random import Random
 
 import pytest
 
+from lastgood_server.node.checkpoint.content_digest import ContentDigest
 from lastgood_server.node.log.commands import (
     AdoptOp,
     Audit,
@@ -22,6 +23,7 @@ from lastgood_server.node.log.commands import (
     encode_command,
 )
 from lastgood_server.node.machine import SlicedEntry
+from lastgood_server.node.state import audit
 from lastgood_server.node.state.audit import SPACES_PER_SLICE, Auditor
 from tests.unit.node.rig import Rig
 
@@ -181,3 +183,19 @@ def test_unaudited_counts_spaces_changed_since_the_last_audit():
     rig.apply(Tx("a", [(0, b"x")]), Tx("b", [(0, b"x")]))
     rig.machine.freeze()
     assert rig.machine.unaudited_space_count == 2
+
+
+def test_audits_and_checkpoints_hash_an_unchanged_snapshot_only_once(monkeypatch):
+    rig = Audited()
+    rig.apply(CreateSpaceOp("a", policy={"ring": 50}))
+    for number in range(20):
+        rig.apply(Tx("a", [(number * 4096, b"x"), (3_000_000, b"too large to be packed")]))
+        rig.apply(TakeSnapshotsOp(["a"]))
+    digest_before = rig.audit()
+    hashed_tables = []
+    table_digest = audit.table_digest
+    monkeypatch.setattr(audit, "table_digest", lambda leaves: hashed_tables.append(leaves) or table_digest(leaves))
+    rig.apply(Tx("a", [(0, b"y")]))
+    assert rig.audit() != digest_before
+    ContentDigest().compute(rig.machine.freeze())
+    assert len(hashed_tables) == 2  # the current page table, for the audit and for the checkpoint
