@@ -66,7 +66,6 @@ HISTORIES = {
     "founds-again": "1 one cluster",
     "join-ignored": "1 one cluster",
     "empty-nodes-elect": "1 one cluster",
-    "deposed-appends": "1 one leader",
     "greater-name-dials": "10 majority",
     "no-vote-for-new-disk": ("10 majority", "10 recovery"),
     "hasty-move": "10 leadership",

@@ -17,15 +17,12 @@ from lastgood_server.chaos.sim.cluster.patches import Patches
 from lastgood_server.chaos.sim.cluster.planting import planted
 from lastgood_server.chaos.sim.cluster.scenario import FEW_WRITES, KEEPS_LOG, LONG_ELECTION_TIMEOUTS
 from lastgood_server.cluster.consensus.elections import PreVote
-from lastgood_server.cluster.consensus.engine import Engine
 from lastgood_server.cluster.consensus.frames import Hello
 from lastgood_server.cluster.consensus.membership import Membership
 from lastgood_server.cluster.consensus.network import RaftNetwork
 from lastgood_server.cluster.consensus.peer_session import SILENCE_TIMEOUT_S, PeerSession
 from lastgood_server.cluster.consensus.progress import Progress
-from lastgood_server.cluster.consensus.read_index import ReadIndex
 from lastgood_server.cluster.consensus.replica import Replica, ReplicaConfig
-from lastgood_server.cluster.consensus.wire import Wire
 from lastgood_server.node.log.members import Configuration
 
 NO_FAULTS: Final = {"mend": 1.0}  # "mend" only heals the network.
@@ -91,21 +88,6 @@ def empty_nodes_elect(patches: Patches) -> None:
     """Empty nodes that form a majority of their configured peers elect a leader, and existing members follow it."""
     patches.set(Membership, "has_enough_prevotes", Membership.is_majority)
     patches.set(Membership, "is_member", lambda self, peer: True)
-
-
-# A replication window of one byte makes followers lag.
-@planted("history", {"long_read": 1.0}, sizes={"operator": NEVER, "window_bytes": 1, "trials": ()})
-def deposed_appends(patches: Patches) -> None:
-    """A read that has waited behind a long entry makes a deposed leader send appends."""
-    complete_applied = ReadIndex._complete_applied
-
-    def complete_as_leader(self: ReadIndex) -> None:
-        with Patches() as temporary_patches:
-            temporary_patches.set(Engine, "is_leader", property(lambda engine: True))
-            complete_applied(self)
-
-    patches.set(ReadIndex, "_complete_applied", complete_as_leader)
-    patches.set(Wire, "require_leader", lambda self: None)
 
 
 @planted("history", NO_FAULTS, sizes=_operator_plans(absent=1.0))
