@@ -88,6 +88,8 @@ jobs:
           - system-2
           - system-3
           - game-day
+          - game-day-bugs
+          - game-day-short
           - sqlite
           - sqlite-suites
           - install

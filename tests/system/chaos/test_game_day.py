@@ -9,7 +9,8 @@ from lastgood_server.chaos.report.reading import read_run
 from lastgood_server.chaos.run import run_scenario
 from lastgood_server.chaos.scenarios import SCENARIOS
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(1500)]
+# The timeout only detects a hang. A complete day can take 25 minutes on two slow cores.
+pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(2700)]
 
 
 def violations(tmp_path, seconds, plant=None, scenario="game-day"):
