@@ -19,3 +19,11 @@ def test_each_phase_has_its_own_estimate(capsys):
         "comparing a sample of the saves: 0 %",
         "comparing a sample of the saves: 25 %, about 15 s left",
     ]
+
+
+def test_search_that_restarts_on_a_new_leader_gets_a_new_estimate(capsys):
+    now_s = 0
+    report = ProgressLines(lambda: now_s)
+    for now_s, done in [(1, 0), (180, 750), (190, 0), (200, 250)]:  # noqa: B007 - the clock reads it
+        report(RollbackProgress("searching", done, 1_000))
+    assert capsys.readouterr().err.splitlines()[-1] == "searching: 250 of 1,000 spaces, about 30 s left"
