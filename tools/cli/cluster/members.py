@@ -249,6 +249,9 @@ def show(client: Client) -> None:
 @click.argument("member_id", metavar="[ID]", type=MEMBER_ID, required=False)
 @client_options
 def move(client: Client, member_id: str | None) -> None:
-    """Transfer leadership to ID, or to any member that has caught up. Writes pause for a few milliseconds."""
+    """Transfer leadership to ID, or to any member that has caught up.
+
+    Writes pause for a few milliseconds, or for longer if the new leader has only just returned from an outage.
+    """
     response = client.run(lambda store: store.move_leader(member_id))
     client.out.result(response, f"{response.leader} is the leader", lambda: client.out.show(response, "leader term"))
