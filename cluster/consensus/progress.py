@@ -121,6 +121,12 @@ class Progress:
         self.disk_full_refusals = 0  # consecutive appends that it refused for lack of disk space
         self.retry_append_at = LONG_AGO  # end of the backoff after such a refusal
 
+    @property
+    def has_stuck_transfer(self) -> bool:
+        """Whether the member is connected, and reports that its snapshot transfer is waiting."""
+        status = self.follower_status
+        return self.connection_id is not None and status is not None and status.copy_is_stuck
+
     def next_seq(self) -> int:
         self.last_sent_seq += 1
         return self.last_sent_seq
