@@ -196,6 +196,9 @@ async def test_result_from_thinned_history_is_approximate(leader, has_period: bo
 
     assert (gold_of(leader), result.changed, result.approximate) == ({"ann": 120}, 2, ["a1", "a2"])
     assert result.without[0].startswith("a2: ann (") and "approximate for a1, a2" in result.warnings[-1]
+    if has_period:  # a2 went from good to bad within the period, but its good version is no longer retained
+        assert result.without == ["a2: ann (no good value in the thinned history of the period)"]
+        assert not any("already bad" in warning for warning in result.warnings)
 
 
 @pytest.mark.parametrize("leader", [SMALL_UNDO_LOG], indirect=True)
