@@ -3,7 +3,10 @@
 The table has a row for each way to pass an argument. tests/system/api/test_contract.py calls every operation.
 """
 
+import asyncio
 import base64
+import re
+from contextlib import closing
 
 import msgspec
 import pytest
@@ -245,6 +248,31 @@ async def test_expect_continue_is_answered_before_the_body(door):
         "PUT /v1/spaces/a/data?offset=0 HTTP/1.1\nHost: localhost\nExpect: 100-continue\nContent-Length: 3", b"abc"
     )
     assert (status, headers) == (100, {})
+
+
+@pytest.mark.parametrize(
+    ("target", "length", "status"),
+    [
+        ("PUT /v1/nothing", 3, 404),
+        ("PUT /v1/spaces/a/data?offset=0", 1 << 30, 413),
+        ("PUT /v1/spaces/a", 3, 415),
+        ("GET /ui/", 3, 200),
+    ],
+)
+async def test_response_that_precedes_an_expected_body_closes_the_connection(door, target, length, status):
+    head = f"{target} HTTP/1.1\nHost: localhost\nExpect: 100-continue\nContent-Length: {length}"
+    actual_status, headers, _ = await door.raw(head)
+    assert (actual_status, headers.get("connection")) == (status, "close")
+
+
+async def test_refusal_after_an_expected_body_keeps_the_connection(door):
+    reader, writer = await asyncio.open_connection(door.runner.host, door.runner.port)
+    with closing(writer):
+        writer.write(b"PUT /v1/spaces/a/data?offset=x HTTP/1.1\r\nHost: localhost\r\n")
+        writer.write(b"Expect: 100-continue\r\nContent-Length: 3\r\n\r\n")
+        assert await reader.readuntil(b"\r\n\r\n") == b"HTTP/1.1 100 Continue\r\n\r\n"
+        writer.write(b"abcGET /livez HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")
+        assert re.findall(rb"HTTP/1.1 (\d+)", await reader.read()) == [b"400", b"200"]
 
 
 async def test_forwarded_request_is_flagged_for_the_service(door):
