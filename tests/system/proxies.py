@@ -30,7 +30,7 @@ def configuration_from_manual(urls: Sequence[str], port: int, certificates: Path
     options = "" if certificates else " max_fails=0"  # the plain nodes are meddlers, which break connections on purpose
     servers = "".join(f"server {urlsplit(url).netloc}{options};\n" for url in urls)
     text, count = re.subn(r"( *server 10\.0\.0\.\d:7801;\n)+", servers, text)
-    assert count == 1 and "listen 443 " in text
+    assert count and "listen 443 " in text
     text = text.replace("listen 443 ", f"listen {HOST}:{port} ").replace("lastgood.example", "localhost")
     if certificates:
         return text.replace("/etc/nginx/lastgood", str(certificates))
@@ -38,11 +38,17 @@ def configuration_from_manual(urls: Sequence[str], port: int, certificates: Path
 
 
 @contextmanager
-def nginx(urls: Sequence[str], folder: Path, certificates: Path | None = None) -> Iterator[str]:
-    """Yields the URL of an NGINX before these nodes. `folder/log` has a line for each request."""
+def nginx(
+    urls: Sequence[str], folder: Path, certificates: Path | None = None, *, directives: str = ""
+) -> Iterator[str]:
+    """Yields the URL of an NGINX before these nodes. `folder/log` has a line for each request.
+
+    `directives` are added to the manual's `server` block.
+    """
     if NGINX is None:
         pytest.skip("nginx is not installed (Debian: apt-get install nginx-light)")
     (port,) = free_ports(1)  # not one that the kernel may give to somebody else meanwhile
+    configuration = configuration_from_manual(urls, port, certificates).replace("server {", f"server {{ {directives}")
     (folder / "nginx.conf").write_text(
         f"""daemon off; master_process off; pid {folder}/pid; error_log stderr;
         events {{}}
@@ -50,7 +56,7 @@ def nginx(urls: Sequence[str], folder: Path, certificates: Path | None = None) -
             log_format brief escape=none "$request_method $uri $status $sent_http_etag"; access_log {folder}/log brief;
             gzip_min_length 1;  # the states of tests are short
             {"".join(f"{kind}_temp_path {folder}/{kind};" for kind in TEMPORARY)}
-            {configuration_from_manual(urls, port, certificates)}
+            {configuration}
         }}"""
     )
     with subprocess.Popen([NGINX, "-p", folder, "-c", folder / "nginx.conf", "-e", "stderr"]) as process:
