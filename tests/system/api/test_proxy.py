@@ -8,6 +8,7 @@ import time
 import urllib.error
 import urllib.request
 from collections.abc import Iterator
+from contextlib import ExitStack, closing
 from pathlib import Path
 
 import msgspec
@@ -15,9 +16,10 @@ import pytest
 
 import lastgood
 from lastgood_server.tools import certs
+from lastgood_server.tools.cli.states.watch_exec import FailoverClient, NoUsableNode, Refused, WatchOptions
 from lastgood_server.tools.local_config import HOST
-from tests.system.contract_client import PATIENCE_S, Client
-from tests.system.proxies import nginx
+from tests.system.contract_client import PATIENCE_S, Client, send
+from tests.system.proxies import Meddler, nginx
 from tests.waiting import until
 
 pytestmark = pytest.mark.cluster
@@ -48,6 +50,43 @@ def test_large_bodies_and_websockets_pass_through_the_proxy(proxy: str, tmp_path
 def test_long_poll_returns_before_the_proxy_times_out(proxy: str) -> None:
     answer = Client({"n1": proxy}, timeout_s=120).ask("GET", "/v1/events?space=nobody&wait=5m")
     assert (answer.status, answer.body) == (200, [])
+
+
+def test_keys_keep_their_slashes_and_consul_keeps_its_empty_404(proxy: str) -> None:
+    assert send("PUT", f"{proxy}/v1/kv/a//b", b"1", None, PATIENCE_S).status == 200
+    assert send("GET", f"{proxy}/v1/kv/a?keys", None, None, PATIENCE_S).body == ["a//b"]
+    missing = send("GET", f"{proxy}/v1/kv/a/b", None, None, PATIENCE_S)
+    assert (missing.status, missing.content) == (404, b"")
+
+
+def test_all_files_of_the_console_come_from_one_node(running, tmp_path: Path) -> None:
+    def serving_nodes(proxy: str) -> set[Meddler]:
+        for node in nodes:
+            node.requests.clear()
+        for name in ("", "main.js", "session.js", "store.js", "console.css", "vendor/preact.js"):
+            assert send("GET", f"{proxy}/ui/{name}", None, None, PATIENCE_S).status == 200
+        return {node for node in nodes if node.requests}
+
+    with ExitStack() as stack:
+        nodes = [stack.enter_context(closing(Meddler(running.endpoints))) for _ in range(3)]
+        proxy = stack.enter_context(nginx([node.urls[0] for node in nodes], tmp_path))
+        (first_node,) = serving_nodes(proxy)
+        first_node.close()
+        assert len(serving_nodes(proxy)) == 1
+
+
+def test_watch_exec_tries_the_next_endpoint_after_a_proxy_responds_with_404(running, tmp_path: Path) -> None:
+    def client(*endpoints: str) -> closing[FailoverClient]:
+        return closing(
+            FailoverClient(WatchOptions("watched", [], [*endpoints], None, None, PATIENCE_S, 1, False, False))
+        )
+
+    node = running.endpoints[0]
+    with nginx([node], tmp_path, directives="return 404;") as proxy:
+        with client(proxy) as only_proxy, pytest.raises(NoUsableNode, match="status 404 came from a proxy"):
+            only_proxy.get_json("")
+        with client(proxy, node) as both, pytest.raises(Refused, match="watched"):
+            both.get_json("")
 
 
 @pytest.fixture

@@ -292,6 +292,28 @@ def test_save_with_an_unknown_outcome_can_be_retried(do, meddler, room):
     assert room.load().headers["x-lastgood-lvc"] == "3"
 
 
+@clients(*TODAY)
+def test_404_from_a_proxy_is_retried_and_leaves_the_outcome_unknown(do, meddler, room):
+    for content_type, body in [
+        ("text/html", b"<h1>Not Found</h1>"),
+        ("application/json", b'{"code": "not_found"}'),
+        ("application/problem+json", b'{"title": "No route"}'),
+    ]:
+        reply = Reply(404, {"content-type": content_type}, body)
+        for pattern in (LOAD, SAVE, "^GET /v1/watch"):
+            meddler.once(pattern, lambda _, reply=reply: reply)
+    assert do("load earn watch") == ["1", "2", "2"]
+
+    for proxy_status, next_rule in [
+        (404, refuse(507, "storage_full")),
+        (507, refuse(507, "storage_full")),
+        (504, lambda _: Reply(409, {}, b"")),
+    ]:
+        meddler.once(SAVE, lambda _, status=proxy_status: Reply(status, {}, b""))
+        meddler.once(SAVE, next_rule)
+        assert do("save") == ["unknown"]
+
+
 def repeat_as_before_0_6(request):
     """Sends a save twice. The second gets 412, as from a node that does not recognize it."""
     lose_answer()(request)

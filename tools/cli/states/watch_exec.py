@@ -24,7 +24,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from typing import IO, Any, Final, NamedTuple
 from urllib.parse import urlencode, urlsplit
 
@@ -196,7 +196,7 @@ class FailoverClient:
         self._connection.request("GET", target, headers=headers)
         response = self._connection.getresponse()
         if response.status not in (200, 206):
-            raise _parse_refusal(response.status, response.read())
+            raise _error_from_response(response)
         body_digest = hashlib.sha256()
         while chunk := response.read(CHUNK_BYTES):
             file.write(chunk)
@@ -235,12 +235,18 @@ class FailoverClient:
         return http.client.HTTPSConnection(host, port, timeout=self._stall_s, context=tls_context)
 
 
-def _parse_refusal(status: int, body: bytes) -> Refused:
-    try:
-        problem = json.loads(body)
-        return Refused(status, str(problem["detail"]), problem.get("nodes", ()) if status in REDIRECT_STATUSES else ())
-    except (ValueError, KeyError, TypeError):
-        return Refused(status, "no reason was given")
+def _error_from_response(response: http.client.HTTPResponse) -> Refused | http.client.HTTPException:
+    """Returns Refused, unless the response is a proxy's report that it did not reach a node."""
+    status = response.status
+    body = response.read()
+    if response.headers.get_content_type() == "application/problem+json":
+        with suppress(ValueError, KeyError, TypeError):
+            problem = json.loads(body)
+            if isinstance(problem["code"], str):
+                nodes = problem.get("nodes", ()) if status in REDIRECT_STATUSES else ()
+                return Refused(status, str(problem["detail"]), nodes)
+    detail = f"status {status} came from a proxy or another server, not from a node"
+    return http.client.HTTPException(detail) if status == 404 or status >= 500 else Refused(status, detail)
 
 
 class PartialDownload(NamedTuple):
