@@ -103,8 +103,8 @@ export function useMutation() {
       response = await mutate({ "Idempotency-Key": idempotencyKey.current });
     } catch (error) {
       problem = error;
-      // A node that is overloaded or has no leader has not checked whether the first attempt took effect.
-      if (isRetry && (problem.status === 429 || problem.status >= 500)) problem.isOutcomeUnknown = true;
+      // A proxy, or a node that is overloaded or has no leader, has not checked whether the first attempt took effect.
+      if (isRetry && (!problem.code || problem.status === 429 || problem.status >= 500)) problem.isOutcomeUnknown = true;
     }
     if (!problem?.isOutcomeUnknown) idempotencyKey.current = null;
     setState({ busy: false, problem });

@@ -183,7 +183,7 @@ export function SelectiveRollbackDialog({ prefix = "", names, since = "", by = "
       ${isOutdated && html`<${OutdatedPreview} />`}
       <${ErrorMessage} problem=${problem}>
         ${preview && problem?.isOutcomeUnknown
-          && " The outcome is unknown. It is safe to retry: the rollback is applied at most once."}<//>
+          && ". The outcome is unknown. It is safe to retry: the rollback is applied at most once."}<//>
       <footer>
         <${CancelButton} wasSent=${preview && (busy || problem?.isOutcomeUnknown)} onClose=${onClose} />
         ${preview ? html`<button class="danger" id="go" key="go"

@@ -87,7 +87,7 @@ export function SpaceRollbackDialog({ info, moment, onClose, onDone }) {
         placeholder="for the log and your colleagues" /></label>
       ${wasOutdated && html`<${OutdatedPreview} />`}
       <${ErrorMessage} problem=${problem}>
-        ${problem?.isOutcomeUnknown && " The outcome is unknown. It is safe to retry: the rollback is applied at most once."}<//>
+        ${problem?.isOutcomeUnknown && ". The outcome is unknown. It is safe to retry: the rollback is applied at most once."}<//>
       <footer>
         <${CancelButton} wasSent=${busy || problem?.isOutcomeUnknown} onClose=${onClose} />
         <button class="danger" id="go" disabled=${preview.isStale || busy}>${buttonLabel}</button>

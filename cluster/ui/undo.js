@@ -50,7 +50,7 @@ export function ReversalDialog({ entry, onClose }) {
         placeholder="for the log and your colleagues" /></label>
       ${isOutdated && html`<${OutdatedPreview} />`}
       <${ErrorMessage} problem=${problem ?? preview.problem}>
-        ${problem?.isOutcomeUnknown && " The outcome is unknown. It is safe to retry: the rollback is applied at most once."}<//>
+        ${problem?.isOutcomeUnknown && ". The outcome is unknown. It is safe to retry: the rollback is applied at most once."}<//>
       <footer>
         <${CancelButton} wasSent=${busy || problem?.isOutcomeUnknown} onClose=${onClose} />
         <button class="danger" disabled=${busy || !preview.value}>
