@@ -4,6 +4,7 @@
 | --- | --- |
 | a corrupt block | only that block is deleted, and its runs become gaps |
 | a corrupt file | the file is moved to DAMAGED_DIRECTORY, and an empty one takes its place |
+| a lack of memory | the transaction is rolled back, and the caller gets MemoryError |
 | any other, such as a lock or a full disk | the transaction is rolled back, and the file is opened again |
 """
 
@@ -17,7 +18,7 @@ from typing import Any, Final, Generic, TypeVar
 
 import zstandard
 
-from lastgood_server.node.archive.blocks import DamagedBlock
+from lastgood_server.node.archive.blocks import DamagedBlock, is_out_of_memory
 from lastgood_server.node.archive.database import Database, UnknownFormat
 from lastgood_server.node.archive.deltas import CorruptDelta
 from lastgood_server.wal.disk import Disk
@@ -29,7 +30,7 @@ PRIMARY_CODE_MASK: Final = 0xFF  # reduces an extended result code of SQLite to 
 # SQLITE_ERROR reports a missing table or column, and thus a corrupt schema.
 CORRUPT_CODES: Final = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR)
 DECODING_ERRORS: Final = (zstandard.ZstdError, struct.error, UnicodeDecodeError, UnknownFormat)
-STORAGE_ERRORS: Final = (sqlite3.Error, OSError, *DECODING_ERRORS)
+STORAGE_ERRORS: Final = (sqlite3.Error, OSError, MemoryError, *DECODING_ERRORS)
 
 T = TypeVar("T")
 D = TypeVar("D", bound=Database)
@@ -90,7 +91,7 @@ class ArchiveFile(Generic[D]):
                 self._handle_error(error)
 
     def do(self, work: Callable[[D], T], default: Any) -> T:
-        """Runs a task on the database. Returns `default` if the file is closed or the task fails."""
+        """Runs a task on the database. Returns `default` if the file is closed or fails. Raises MemoryError."""
         fallback: T = default
         try:
             return fallback if self.opened is None else work(self.opened)
@@ -99,6 +100,8 @@ class ArchiveFile(Generic[D]):
         except STORAGE_ERRORS as error:
             self._handle_error(error)
             self.open()  # immediately, because reads still work on a full disk
+            if is_out_of_memory(error):  # A reader would take the default for missing history.
+                raise MemoryError from error
         return fallback
 
     def close(self) -> None:
@@ -118,9 +121,11 @@ class ArchiveFile(Generic[D]):
 
     def _handle_error(self, error: Exception) -> None:
         self.failures += 1
-        self.error = f"{self.name}: {error}"
+        self.error = f"{self.name}: {str(error) or 'not enough memory'}"
         error.__traceback__ = None  # its frames hold cursors, which would keep the closed file locked
         self._disconnect()
+        if is_out_of_memory(error):
+            return
         primary_code = getattr(error, "sqlite_errorcode", 0) & PRIMARY_CODE_MASK
         if isinstance(error, DECODING_ERRORS) or primary_code in CORRUPT_CODES:
             with suppress(OSError):  # the file stays, and the next error moves it

@@ -12,7 +12,7 @@ from typing import Final
 import zstandard
 
 from lastgood_server.node.archive import runs, store
-from lastgood_server.node.archive.blocks import Block, DamagedBlock, EncodedBlock
+from lastgood_server.node.archive.blocks import Block, DamagedBlock, EncodedBlock, is_out_of_memory
 from lastgood_server.node.archive.delta_rows import ID_AND_BODY_SQL, RowCodec
 from lastgood_server.node.archive.deltas import CorruptDelta
 from lastgood_server.node.archive.file import CORRUPT_CODES, DECODING_ERRORS, PRIMARY_CODE_MASK
@@ -26,7 +26,7 @@ REPORTED_FAULTS_MAX: Final = 100  # reported for each file
 def verify_archive(directory: Path) -> tuple[int, list[Corrupt]]:
     """Returns the total size of the archive's files, and any corruption in them.
 
-    Raises OSError if a file is unreadable.
+    Raises OSError if a file is unreadable, or MemoryError.
     """
     nbytes = 0
     corruptions: list[Corrupt] = []
@@ -93,5 +93,7 @@ def _check_samples(connection: sqlite3.Connection) -> Iterator[str]:
         for uid, row_id, body in connection.execute(f"SELECT uid, {ID_AND_BODY_SQL} FROM {table}"):
             try:
                 codec.read(row_id, body, table=table)
-            except (CorruptDelta, TypeError, MemoryError, *DECODING_ERRORS) as error:
+            except (CorruptDelta, TypeError, *DECODING_ERRORS) as error:
+                if is_out_of_memory(error):
+                    raise MemoryError from error
                 yield f"a corrupt sample of the space with uid {uid}: {error}"

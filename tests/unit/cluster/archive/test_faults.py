@@ -4,10 +4,13 @@ import sqlite3
 from contextlib import closing
 
 import pytest
+import zstandard
 
 from lastgood_server.cluster.archive import recorder
 from lastgood_server.cluster.archive.complete import MissingHistory
+from lastgood_server.node.archive.blocks import Block, DamagedBlock, EncodedBlock
 from lastgood_server.node.archive.file import CORRUPT_COPIES_MAX, DAMAGED_DIRECTORY
+from lastgood_server.node.archive.offline import verify_archive
 from lastgood_server.node.archive.runs import ChangesDatabase
 from lastgood_server.node.log.commands import Tx
 from tests.unit.cluster.archive.members import (
@@ -110,6 +113,51 @@ async def test_damaged_rows_are_found_and_refilled(cluster_of, file, damage, is_
     assert await members.fill() == ["complete"] * 2
     assert await member.archivist.passes.verify() == []
     await assert_has_everything(members, member)
+
+
+@pytest.mark.parametrize(
+    "error", [MemoryError(), zstandard.ZstdError("decompression error: Allocation error : not enough memory")], ids=repr
+)
+@pytest.mark.parametrize("rooms", [ROOMS, WORLD], ids=["changes", "samples"])
+async def test_lack_of_memory_is_not_corruption(cluster_of, monkeypatch, error, rooms):
+    members = cluster_of(rooms, count=1)
+    (member,) = members.all
+    await members.play(5, seconds=61)
+    await member.stop()
+
+    class Decompressor:
+        is_failing = True
+
+        def __init__(self, create=zstandard.ZstdDecompressor):
+            self.original = create()
+
+        def __getattr__(self, name):
+            return getattr(self.original, name)
+
+        def decompress(self, frame):
+            if self.is_failing:
+                raise error
+            return self.original.decompress(frame)
+
+    monkeypatch.setattr(zstandard, "ZstdDecompressor", Decompressor)
+    with pytest.raises(MemoryError):
+        verify_archive(member.folder)
+    Decompressor.is_failing = False
+    member.open()
+    await members.wait(1)
+    Decompressor.is_failing = True
+    with pytest.raises(MemoryError):
+        await member.archivist.passes.verify()
+    Decompressor.is_failing = False
+    assert not member.archive.losses and not (member.folder / DAMAGED_DIRECTORY).exists()
+    await assert_has_everything(members, member)
+
+
+def test_block_that_declares_a_huge_size_is_corrupt():
+    magic, single_segment_with_long_size, last_block_of_one_byte = b"\x28\xb5\x2f\xfd", b"\xe0", b"\x09\0\0x"
+    frame = magic + single_segment_with_long_size + (1 << 50).to_bytes(8, "little") + last_block_of_one_byte
+    with pytest.raises(DamagedBlock):
+        Block(EncodedBlock(frame, b"", b"", b""), zstandard.ZstdDecompressor())
 
 
 async def test_archive_keeps_its_floor_on_a_nearly_full_disk(cluster_of):
