@@ -7,6 +7,13 @@ disabled by `python -O`.
 
 from __future__ import annotations
 
+import errno
+from typing import Final
+
+# The device cannot read the data, or the file system has found a wrong checksum (EBADMSG) or structure (EUCLEAN).
+MEDIA_ERROR_CODES: Final = frozenset({errno.EIO, errno.EBADMSG, errno.EUCLEAN})
+SHORTAGE_CODES: Final = frozenset({errno.ENOMEM, errno.EMFILE, errno.ENFILE})
+
 
 def _format_details(details: dict[str, object]) -> str:
     return ", ".join(f"{name}={value!r}" for name, value in details.items())
@@ -35,7 +42,11 @@ class FailStop(Exception):
 
 
 class Corrupt(Exception):
-    """Stored bytes differ from those that were written. `offset` is the byte offset within `path`."""
+    """Stored bytes differ from those that were written. `offset` is the byte offset within `path`.
+
+    A node discards such data, so only evidence in the data or a media error may raise this. A slow disk, a signal from
+    another process, or a lack of memory or file descriptors is no such evidence.
+    """
 
     def __init__(self, path: str, offset: int, expected: object, found: object) -> None:
         self.path = path
@@ -43,6 +54,16 @@ class Corrupt(Exception):
         self.expected = expected
         self.found = found
         super().__init__(f"{path} at offset {offset}: expected {expected}, found {found}")
+
+
+def is_shortage(error: BaseException | None) -> bool:
+    """Returns whether an error, or any of its causes, is a lack of memory or of file descriptors."""
+    while error is not None:
+        code = getattr(error, "errno", None) or getattr(error, "code", None)  # LMDB's errors have `code`
+        if isinstance(error, MemoryError) or code in SHORTAGE_CODES:
+            return True
+        error = error.__cause__
+    return False
 
 
 def invariant(condition: object, rule: str, **details: object) -> None:

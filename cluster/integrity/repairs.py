@@ -21,7 +21,7 @@ from lastgood_server.cluster.integrity.scrubber import Scrubber
 from lastgood_server.cluster.service.status.feed import EventFeed
 from lastgood_server.cluster.storage.checkpoint_keeper import CheckpointScheduler
 from lastgood_server.cluster.storage.node_storage import NodeStorage
-from lastgood_server.cluster.telemetry.logs import get_log
+from lastgood_server.cluster.telemetry.logs import format_error_for_user, get_log
 from lastgood_server.cluster.telemetry.metrics import Metrics
 from lastgood_server.cluster.threads import Threads, in_thread
 from lastgood_server.cluster.transfer.frames import InvalidTransferData
@@ -232,7 +232,7 @@ class NodeRepairs:
                 await asyncio.sleep(POLL_INTERVAL_S)
         except Exception as error:
             log.error("verify.failed", error=error)
-            self._verify_error = str(error)
+            self._verify_error = f"the check did not finish: {format_error_for_user(error)}"
 
     def report(self) -> StorageReport:
         """Returns the result of the last verification. Its field `whole` (intact) is None until that is complete."""

@@ -64,7 +64,10 @@ class Scrubber:
         if not self._bytes_per_s:
             return
         while True:
-            await self.scrub(self._bytes_per_s)
+            try:
+                await self.scrub(self._bytes_per_s)
+            except (OSError, MemoryError) as error:  # A step reports media errors itself, so this is no corruption.
+                log.warning("scrub.interrupted", error=error)
             await asyncio.sleep(max(self._pause_s, RETRY_DELAY_S))
 
     async def scrub(self, bytes_per_s: int, report: ScrubReport | None = None) -> ScrubReport:

@@ -190,4 +190,6 @@ def format_error_for_user(error: BaseException) -> str:
     """Formats an error for users. An OSError is shown without its number, as in `FILE: Permission denied`."""
     if isinstance(error, OSError) and error.strerror:
         return f"{error.filename}: {error.strerror}" if error.filename else error.strerror
+    if isinstance(error, MemoryError):
+        return "not enough memory"
     return str(error)

@@ -22,7 +22,7 @@ from lastgood_server.node.pages.page_table import SLOTS_OFFSET
 from lastgood_server.node.pages.slot_verification import verify_slots
 from lastgood_server.node.undo.record import stored_pieces
 from lastgood_server.node.undo.window import UndoBook
-from lastgood_server.wal.checks import Corrupt
+from lastgood_server.wal.checks import MEDIA_ERROR_CODES, Corrupt
 from lastgood_server.wal.disk import File
 from lastgood_server.wal.frame import FRAME_HEADER_BYTES, LogKind, read_payload
 from lastgood_server.wal.journal import RaftJournal
@@ -158,6 +158,8 @@ def _verify_next_frames(verifier: SegmentVerifier) -> int | Corrupt:
     except Corrupt as error:
         return error
     except OSError as error:
+        if error.errno not in MEDIA_ERROR_CODES:
+            raise
         return Corrupt(verifier.file.path, verifier.next_offset, "readable bytes", str(error))
 
 

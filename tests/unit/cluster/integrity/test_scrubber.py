@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import io
 import json
 from concurrent.futures import ThreadPoolExecutor
+from unittest.mock import Mock
 
 import pytest
 
 from lastgood_server.cluster.integrity.scrubber import Scrubber
 from lastgood_server.cluster.telemetry import logs as log
-from lastgood_server.node.checkpoint.scrub import ScrubReport, ScrubStep, Steps
+from lastgood_server.node.checkpoint.scrub import ScrubReport, ScrubStep, Steps, journal_steps
+from lastgood_server.wal.disk import RealDisk
+from lastgood_server.wal.journal import JournalConfig, RaftJournal
+from tests.waiting import eventually
 
 
 async def test_clean_passes_are_logged_daily_and_damage_immediately(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -94,3 +99,38 @@ async def test_rate_limit_counts_each_small_read(monkeypatch, counts, seconds):
         )
         await scrubber.scrub(1 << 20)
     assert waited == [seconds]
+
+
+@pytest.mark.parametrize(("code", "is_corrupt"), [(errno.EIO, True), (errno.ENOMEM, False), (errno.ETIMEDOUT, False)])
+async def test_only_a_media_error_makes_a_journal_segment_corrupt(tmp_path, monkeypatch, code, is_corrupt):
+    journal = RaftJournal.open(RealDisk(), str(tmp_path), JournalConfig(segment_bytes=64 << 10))
+    for index in range(1, 20):
+        journal.append(bytes(8_000), index, 1)
+        journal.sync_now()
+    file = journal.segments[0].file
+    errors = [OSError(code, "a failed read")]
+
+    def pread(nbytes, offset, original=file.pread):
+        if errors:
+            raise errors.pop()
+        return original(nbytes, offset)
+
+    monkeypatch.setattr(file, "pread", pread)
+    on_corrupt = Mock()
+    with ThreadPoolExecutor(1) as pool:
+        loop = asyncio.get_running_loop()
+        scrubber = Scrubber(
+            plan_pass=lambda report: [journal_steps(journal, report, on_corrupt)],
+            pool=pool,
+            post=loop.call_soon_threadsafe,
+            now=loop.time,
+            bytes_per_s=1 << 40,
+            pause_s=0,
+            on_pass=lambda report: None,
+        )
+        task = loop.create_task(scrubber.run())
+        await eventually(lambda: scrubber.counts.passes or task.done())
+        assert task.cancel(), "the scrub has ended"
+        await asyncio.wait([task])
+    journal.close()
+    assert not errors and on_corrupt.called == is_corrupt
