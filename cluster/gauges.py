@@ -49,5 +49,6 @@ def sample_node_gauges(
     metrics.set("disk_free_ratio", disk.free_bytes / disk.total_bytes if disk.total_bytes else 0)
     metrics.set("disk_needed_bytes", disk.needed_bytes)
     metrics.set("disk_full", 1 if disk.full else 0)
+    metrics.set("disk_sync_running_seconds", disks.syncs.longest_running_s)
     metrics.set("memory_private_bytes", private_bytes())
     metrics.set("memory_limit_bytes", memory_limit_bytes())

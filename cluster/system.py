@@ -22,6 +22,7 @@ from lastgood_server.cluster.threads import REAL_THREADS, Threads
 from lastgood_server.cluster.transfer.wire import REAL_SOCKETS, Sockets
 from lastgood_server.node.checkpoint.probe import open_probed
 from lastgood_server.wal.disk import RealDisk
+from lastgood_server.wal.running_syncs import RunningSync, oldest_sync, syncing
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -40,6 +41,19 @@ class System(StorageSystem):
     search_sandbox: Callable[[], SearchSandbox] = real_sandbox
     open_sqlite: Callable[[str], sqlite3.Connection] = sqlite3.connect  # opens a database file on `disk`
     work_s: Callable[[], float] = time.thread_time  # the CPU time of the calling thread
+    oldest_sync: Callable[[], RunningSync | None] = lambda: None  # the longest-running sync of any thread
+
+
+class _SyncRecordingConnection(sqlite3.Connection):
+    """Records each commit as a running sync."""
+
+    def __init__(self, path: str) -> None:
+        super().__init__(path)
+        self._path = path
+
+    def commit(self) -> None:
+        with syncing(self._path):
+            super().commit()
 
 
 def wall_ms() -> int:
@@ -63,4 +77,6 @@ def real_system() -> System:
         serve=serve,
         heap_options={},
         probe_address=probe_address,
+        open_sqlite=_SyncRecordingConnection,
+        oldest_sync=oldest_sync,
     )

@@ -95,7 +95,12 @@ def why_not_ready(url: str, *, trust: Secrets = NO_CLIENT_SECRETS) -> str:
 def link_error(url: str, *, trust: Secrets = NO_CLIENT_SECRETS) -> str | None:
     """Returns the unexpected error that prevents a node from connecting to its peers, or None."""
     # The `links` check is present only when it fails.
-    return next((check["detail"] for check in _fetch_checks(url, trust) if check["name"] == "links"), None)
+    return check_detail(url, "links", trust=trust)
+
+
+def check_detail(url: str, name: str, *, trust: Secrets = NO_CLIENT_SECRETS) -> str | None:
+    """Returns the detail of one check of `/readyz`, or None if the node does not report that check."""
+    return next((check["detail"] for check in _fetch_checks(url, trust) if check["name"] == name), None)
 
 
 def ready(checks: dict[str, bool]) -> bool:

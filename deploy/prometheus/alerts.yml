@@ -135,6 +135,16 @@ groups:
           description: >-
             Every write waits for a quorum to sync to disk. Check for other programs that write to this disk. See
             docs/troubleshooting.md#writes-and-snapshots-are-slow
+      # The histogram above counts only syncs that have returned.
+      - alert: LastgoodSyncHung
+        expr: lastgood_disk_sync_running_seconds > 10
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "A disk sync on {{ $labels.instance }} has been running for {{ $value | humanizeDuration }}"
+          description: >-
+            The node cannot store data until the sync returns. /readyz names the file. Check the volume and the kernel
+            log. See docs/troubleshooting.md#a-disk-hangs
       # Writes are refused once the queueing delay reaches 0.5 s (queue_age_ms_max).
       - alert: LastgoodCommitsSlow
         expr: >-

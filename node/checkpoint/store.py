@@ -19,6 +19,7 @@ import lmdb
 
 from lastgood_server.wal.checks import Corrupt, FailStop
 from lastgood_server.wal.disk import RealDisk, extend_file, is_disk_full
+from lastgood_server.wal.running_syncs import syncing
 
 INITIAL_MAP_BYTES: Final = 64 << 20
 MAP_GROWTH_FACTOR: Final = 2
@@ -155,7 +156,7 @@ class CheckpointStore:
         """Commits the changes from `get_changes` atomically and durably. Raises CheckpointDiskFull or FailStop."""
         while True:
             try:
-                with _Transaction(self._env) as txn:
+                with _Transaction(self._env, self.path) as txn:
                     new_bytes = 0
                     touched_pages = 0
                     for table, rows in get_changes():
@@ -278,8 +279,9 @@ class CheckpointStore:
 class _Transaction:
     """A write transaction that commits unless its block raises."""
 
-    def __init__(self, env: Any) -> None:
+    def __init__(self, env: Any, path: str) -> None:
         self._txn = env.begin(write=True)
+        self._path = path
 
     def __enter__(self) -> Any:
         return self._txn
@@ -288,6 +290,7 @@ class _Transaction:
         self, error_type: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         if error_type is None:
-            self._txn.commit()
+            with syncing(self._path):
+                self._txn.commit()
         else:
             self._txn.abort()
