@@ -32,12 +32,12 @@ class ReportDeadline:
         """Ends the block at a failed read. The caller must mark whatever is then missing as unknown or incomplete.
 
         A rollback has already been committed, so no failure may replace its response. A dry run can be retried, and
-        therefore fails if the error is transient or concerns only this node's storage.
+        therefore fails if the error is transient or concerns only this node's storage or memory.
         """
         try:
             yield
         except ProblemError as error:
-            if self.until_s is None and error.is_transient:
+            if self.until_s is None and (error.is_transient or error.is_memory_limit):
                 raise
         except STORAGE_ERRORS:
             if self.until_s is None:

@@ -11,6 +11,7 @@ from typing import Final
 import msgspec
 
 from lastgood_server.cluster.answer import ProblemError
+from lastgood_server.cluster.sandbox.budget import Workload
 from lastgood_server.cluster.sandbox.process import UNAVAILABLE, Sandbox, SandboxResponse, SandboxTaskError
 from lastgood_server.cluster.sandbox.states import Task, TaskBatch
 from lastgood_server.cluster.service.admission import current_admission
@@ -104,8 +105,8 @@ class Decoders:
     """
 
     def __init__(self) -> None:
-        self._long_task_process = Sandbox()
-        self._short_task_processes = Sandbox(), Sandbox()
+        self._long_task_process = Sandbox(workload=Workload.LONG)
+        self._short_task_processes = Sandbox(workload=Workload.SHORT), Sandbox(workload=Workload.SHORT)
         self._sender_tasks: dict[Sandbox, asyncio.Task[None]] = {}
         self._waiting: deque[tuple[Task, int, asyncio.Future[SandboxResponse]]] = deque()
         self._waiting_bytes = 0
@@ -149,7 +150,7 @@ async def _send_batch(process: Sandbox, tasks: list[Task]) -> list[SandboxRespon
     try:
         return _decode_results(await process.do(TaskBatch(tasks)))
     except SandboxTaskError as refusal:
-        if len(tasks) == 1 or refusal.code == UNAVAILABLE:
+        if len(tasks) == 1 or refusal.code in (UNAVAILABLE, "rate_limited"):
             return [SandboxResponse(refusal.code, str(refusal).encode())] * len(tasks)
     # One task terminated the process. Each is retried alone, so that the others do not fail with it.
     return [(await _send_batch(process, [task]))[0] for task in tasks]
