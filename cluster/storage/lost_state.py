@@ -27,6 +27,7 @@ log = get_log("cluster.state")
 DIVERGED: Final = "diverged"  # names of checks in /readyz
 DAMAGED: Final = "damaged"
 
+NO_STATE_GUIDE: Final = 'see "No node has a state" in the manual (recovery.md)'
 SET_ASIDE_DIRECTORY: Final = "damaged"
 INVALID_MARKER_FILE: Final = "void"
 STATE_DIRECTORIES: Final = (CHECKPOINT_DIRECTORY, HEAP_DIRECTORY, UNDO_DIRECTORY, "transfer")
@@ -67,7 +68,8 @@ class StateReplacer:
         replica.on_state_fetched = self._on_state_fetched
         replica.core.on_state_lost = lambda error: self.lose(DAMAGED, str(error))
         # No snapshot transfer is needed if the journal is complete, because replaying it rebuilds the state.
-        if at_start is not None and not replica.state_invalid:
+        # A kill may also have interrupted the last cleanup, whose files would be taken for a newer state's.
+        if not replica.state_invalid and (at_start is not None or set_aside_files(disk, folder)):
             self._clean_up()
 
     def lose(self, kind: str, reason: str) -> None:
@@ -130,19 +132,21 @@ def invalid_reason(disk: Disk, directory: str) -> str | None:
 def set_aside(disk: Disk, directory: str) -> None:
     """Moves the files of the state, but not the journal, to SET_ASIDE_DIRECTORY.
 
-    If an earlier attempt has left files there, those are kept as evidence, and the current files are deleted instead.
+    If that directory already holds a state, it may be the only copy. The current files are then those of an unfinished
+    replacement, and are deleted instead. The checkpoint moves last, so that an interrupted move is continued.
     """
-    is_first_attempt = not _set_aside_files(disk, directory)
-    for name in STATE_DIRECTORIES:
-        subdirectory = f"{directory}/{name}"
-        for file in list_if_exists(disk, subdirectory):
-            if is_first_attempt:
-                disk.makedirs(f"{directory}/{SET_ASIDE_DIRECTORY}/{name}")
-                disk.rename(f"{subdirectory}/{file}", f"{directory}/{SET_ASIDE_DIRECTORY}/{name}/{file}")
+    has_earlier_state = bool(list_if_exists(disk, f"{directory}/{SET_ASIDE_DIRECTORY}/{CHECKPOINT_DIRECTORY}"))
+    for name in sorted(STATE_DIRECTORIES, key=lambda name: name == CHECKPOINT_DIRECTORY):
+        source = f"{directory}/{name}"
+        target = f"{directory}/{SET_ASIDE_DIRECTORY}/{name}"
+        for file in list_if_exists(disk, source):
+            if has_earlier_state:
+                disk.unlink(f"{source}/{file}")
             else:
-                disk.unlink(f"{subdirectory}/{file}")
-        if disk.exists(subdirectory):
-            disk.fsync_dir(subdirectory)
+                disk.makedirs(target)
+                disk.rename(f"{source}/{file}", f"{target}/{file}")
+        for changed_directory in filter(disk.exists, (target, source)):
+            disk.fsync_dir(changed_directory)
 
 
 def clear_invalid_marker(disk: Disk, directory: str) -> None:
@@ -151,11 +155,11 @@ def clear_invalid_marker(disk: Disk, directory: str) -> None:
     if disk.exists(path):
         disk.unlink(path)
         disk.fsync_dir(directory)
-    for file in _set_aside_files(disk, directory):
+    for file in set_aside_files(disk, directory):
         disk.unlink(file)
 
 
-def _set_aside_files(disk: Disk, directory: str) -> list[str]:
+def set_aside_files(disk: Disk, directory: str) -> list[str]:
     subdirectories = [f"{directory}/{SET_ASIDE_DIRECTORY}/{name}" for name in STATE_DIRECTORIES]
     return [f"{subdirectory}/{file}" for subdirectory in subdirectories for file in list_if_exists(disk, subdirectory)]
 

@@ -57,6 +57,7 @@ class StorageSystem:
     open_store: Callable[..., CheckpointBackend]
     heap_options: dict[str, Any]
     build: Build = THIS_BUILD
+    on_opening: Callable[[str], None] = lambda path: None  # receives each part of the data directory before it is read
 
 
 def open_node(config: NodeConfig, system: StorageSystem, pool: Pool, post: Post) -> tuple[Identity, NodeStorage]:
@@ -116,6 +117,7 @@ class NodeStorage:
         self._now = system.now
         segment_bytes = config.journal_segment_bytes()
         journal_config = JournalConfig(bytes_max=config.journal_bytes_max, segment_bytes=segment_bytes)
+        system.on_opening(f"{directory}/{JOURNAL_DIRECTORY}")
         try:
             self.journal = RaftJournal.open(self._disk, f"{directory}/{JOURNAL_DIRECTORY}", journal_config, owner)
         except Corrupt as damage:
@@ -165,7 +167,8 @@ class NodeStorage:
             self._close_files()
         if not self._config.other_peers and self._is_journal_compacted:
             raise startup_errors.only_copy_damaged(self._config.id, self._directory, self.damage)
-        log.error("node.state_damaged", damage=self.damage, fetches=self._is_journal_compacted)
+        advice = f"if no other node is ready, keep all data directories and {lost_state.NO_STATE_GUIDE}"
+        log.error("node.state_damaged", damage=self.damage, fetches=self._is_journal_compacted, advice=advice)
         lost_state.mark_invalid(self._disk, self._directory, self.damage)
         lost_state.set_aside(self._disk, self._directory)
         self._open_files()
@@ -184,10 +187,13 @@ class NodeStorage:
             incarnation=self._incarnation,
             open_store=self._system.open_store,
             build=self._system.build,
+            on_opening=self._system.on_opening,
         )
         # The ballast is a file that reserves disk space for emergencies.
         self.journal.set_disk_full_callback(self.stored.ballast.release_bytes)
+        self._system.on_opening(self.heaps.directory)
         verify_heap_sample(self.heaps)
+        self._system.on_opening(directory)
 
     def _close_files(self) -> None:
         stored: Storage | None = getattr(self, "stored", None)

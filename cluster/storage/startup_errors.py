@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from lastgood_server.cluster.storage.lost_state import NO_STATE_GUIDE
 from lastgood_server.node.checkpoint.recovery import JOURNAL_DIRECTORY
 from lastgood_server.wal.checks import Corrupt
 
@@ -55,7 +56,7 @@ def only_copy_damaged(node: str, directory: str, damage: str) -> FolderDamaged:
     """Returns the error for a corrupt state in a single-node cluster, which has no peer to fetch a state from."""
     return FolderDamaged(
         f"The state of {node} is damaged: {damage}. There is no other member to fetch it from, and the journal no "
-        f"longer has the entries before the checkpoint, so the state is lost and {node} does not start. "
-        f"`lastgood verify {directory}` lists all damage. Restore a copy of the directory, or start with an empty "
-        "directory and restore a backup or an export."
+        f"longer has the entries before the checkpoint, so {node} does not start. Keep {directory}, because it may "
+        f"hold the only copy of the data. `lastgood verify {directory}` lists all damage. To recover the data or "
+        f"restore a backup, {NO_STATE_GUIDE}."
     )

@@ -110,13 +110,14 @@ def open_storage(
     fault: Callable[[str], None] = no_fault,
     open_store: Callable[..., CheckpointBackend] = CheckpointStore,
     build: Build = THIS_BUILD,
+    on_opening: Callable[[str], None] = lambda path: None,
 ) -> Storage:
     """Opens the checkpoint, heaps and undo log in `directory`, at the newest durable checkpoint.
 
     Pass any `storage.recovered_state` to `StateMachine.restore` before any slot is allocated. `incarnation` is
     the random ID of the data directory, and files of another incarnation are rejected. LMDB needs a real
     directory, so with a simulated disk, pass `checkpoint_directory` or a different `open_store`. `fault` lets tests
-    inject failures.
+    inject failures. `on_opening` receives the path of each part before it is read.
 
     Raises Corrupt for invalid data, and FailStop or OSError if the disk fails. Raises NewerLevel, before reading
     anything else, if `build` does not support the state's feature level. On an error, the store and the undo log are
@@ -125,20 +126,24 @@ def open_storage(
     root = PurePosixPath(directory)
     disk.makedirs(directory)
     with ExitStack() as cleanup:
-        store = open_store(checkpoint_directory or str(root / CHECKPOINT_DIRECTORY), TABLES, fault=fault)
+        checkpoint_directory = checkpoint_directory or str(root / CHECKPOINT_DIRECTORY)
+        on_opening(checkpoint_directory)
+        store = open_store(checkpoint_directory, TABLES, fault=fault)
         cleanup.callback(store.close)
         header = read_header(store)
         if header is not None:
             require_level(header.meta.extended_meta.required_build, build)
+        on_opening(str(root / UNDO_DIRECTORY))
         undo = UndoLog.open(disk, str(root / UNDO_DIRECTORY), undo_config or UndoConfig(), incarnation)
         cleanup.callback(undo.close)
         ballast = Ballast(disk, str(root / BALLAST_FILE), ballast_bytes)
         heaps.set_disk_full_callback(ballast.release_bytes, lambda: ballast.held_bytes)
         undo.set_disk_full_callback(ballast.release_bytes)
+        on_opening(checkpoint_directory)
         if incarnation != NO_INCARNATION:
             # This must precede recovery, which truncates the undo log to match the checkpoint.
             _check_incarnation(store, incarnation)
-        storage = _recover_storage(store, undo, ballast, heaps)
+        storage = _recover_storage(store, undo, ballast, heaps, on_opening)
         if incarnation != NO_INCARNATION:
             incarnation_row = (INCARNATION_KEY, append_checksum(INCARNATION_KEY, incarnation))
             storage.incarnation_row = incarnation_row
@@ -148,8 +153,11 @@ def open_storage(
     return storage
 
 
-def _recover_storage(store: CheckpointBackend, undo: UndoLog, ballast: Ballast, heaps: HeapSet) -> Storage:
+def _recover_storage(
+    store: CheckpointBackend, undo: UndoLog, ballast: Ballast, heaps: HeapSet, on_opening: Callable[[str], None]
+) -> Storage:
     checkpoint = load_checkpoint(store, heaps)
+    on_opening(undo.path)
     if checkpoint is None:
         undo.truncate_to(0)
         ballast.refill()

@@ -17,7 +17,8 @@ from typing import Any, Final, Protocol
 
 import lmdb
 
-from lastgood_server.wal.checks import Corrupt, FailStop
+from lastgood_server.node.checkpoint.lmdb_errors import translate_lmdb_error
+from lastgood_server.wal.checks import FailStop
 from lastgood_server.wal.disk import RealDisk, extend_file, is_disk_full
 from lastgood_server.wal.running_syncs import syncing
 
@@ -83,7 +84,7 @@ class CheckpointStore:
         optional_tables: frozenset[str] = frozenset(),
         fault: Callable[[str], None] = no_fault,
     ) -> None:
-        """Opens or creates the file in `directory`. Raises Corrupt if it is not an LMDB file.
+        """Opens or creates the file in `directory`. Raises Corrupt if it is not an LMDB file, or OSError.
 
         In read-only mode, a missing table also raises Corrupt, unless it is in `optional_tables` and thus counts as
         empty.
@@ -132,7 +133,7 @@ class CheckpointStore:
         except lmdb.Error as error:
             if hasattr(self, "_env"):
                 self._env.close()  # LMDB does not allow a process to open the same file twice
-            raise Corrupt(self.path, 0, "an LMDB file", str(error)) from error
+            raise translate_lmdb_error(error, self.path, "an LMDB file") from error
 
     def _has_table(self, table: str) -> bool:
         with self._env.begin() as txn:
@@ -210,12 +211,12 @@ class CheckpointStore:
 
     @contextmanager
     def _read_transaction(self, table: str) -> Iterator[Any]:
-        """Opens a read transaction, and converts LMDB's errors to Corrupt."""
+        """Opens a read transaction, and converts LMDB's errors to Corrupt or OSError."""
         try:
             with self._env.begin() as txn:
                 yield txn
         except lmdb.Error as error:
-            raise Corrupt(self.path, 0, f"rows of table {table}", str(error)) from error
+            raise translate_lmdb_error(error, self.path, f"rows of table {table}") from error
 
     def get(self, table: str, key: bytes) -> bytes | None:
         with self._read_transaction(table) as txn:

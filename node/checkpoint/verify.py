@@ -65,6 +65,7 @@ from lastgood_server.wal.frame import (
     read_payload,
     unpack_segment_header,
 )
+from lastgood_server.wal.frame import U64_PAIR as COMPACTION  # base and oldest segment
 from lastgood_server.wal.frame import U64_PAIR as ENTRY_HEADER  # index and term
 from lastgood_server.wal.segments import SUFFIX, SegmentScan, TornTail, require_full_length
 from lastgood_server.wal.undo_log import UndoConfig, UndoLog
@@ -79,6 +80,7 @@ class VerifyReport(ScrubReport):
 
     checkpoint_index: int = 0
     journal_index: int = 0  # that of the entry which was written last
+    journal_base: int = 0  # the index of the newest checkpoint that the journal has recorded as durable
     torn: TornTail | None = None  # an incomplete write at the end of the journal
     leaves: int = 0
     spaces: int = 0
@@ -350,12 +352,19 @@ def _verify_segment(
 ) -> None:
     """Verifies all frames of a segment. After a corrupt frame, it continues at the next intact one."""
     scan = SegmentScan(file, header)
+    report.journal_base = header.base
+    follows_reset = False
     while True:
         for frame in scan:
             report.journal_frames += 1
             report.journal_bytes += FRAME_HEADER_BYTES + len(frame.payload)
             if frame.header.kind == RecordKind.ENTRY and len(frame.payload) >= ENTRY_HEADER.size:
                 report.journal_index, _ = ENTRY_HEADER.unpack_from(frame.payload)
+                if follows_reset:  # A snapshot transfer has restarted the log at its checkpoint.
+                    report.journal_base = report.journal_index
+            elif frame.header.kind == RecordKind.COMPACT and len(frame.payload) == COMPACTION.size:
+                report.journal_base, _ = COMPACTION.unpack(frame.payload)
+            follows_reset = frame.header.kind == RecordKind.RESET
         if is_last:
             try:
                 report.torn = scan.find_torn_tail()

@@ -61,7 +61,7 @@ class Counts:
         self.step_count = 0
 
 
-async def run_with_counts(config, security, run=node_main.run):
+async def run_with_counts(*arguments, run=node_main.run):
     counts = Counts(Path(sys.argv[-1]).with_name("counts.json"))
     follow_all = CatchUp._follow_all
 
@@ -75,7 +75,7 @@ async def run_with_counts(config, security, run=node_main.run):
     CatchUp._follow_all = counted_follow_all
     counts.loop.add_signal_handler(signal.SIGUSR1, counts.start)
     counts.loop.add_signal_handler(signal.SIGUSR2, counts.stop)
-    return await run(config, security)
+    return await run(*arguments)
 
 
 if __name__ == "__main__":

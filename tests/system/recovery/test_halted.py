@@ -15,6 +15,7 @@ import pytest
 import lastgood
 from lastgood_server.tools.local import LocalClusterError
 from lastgood_server.tools.probe import wait_until
+from tests.waiting import until
 
 pytestmark = pytest.mark.cluster
 NODE = """
@@ -28,6 +29,18 @@ def fdatasync(fd):
         raise OSError(errno.EIO, os.strerror(errno.EIO))
     sync(fd)
 os.fdatasync = fdatasync
+sys.exit(main(sys.argv[2:]))
+"""
+
+SHORT_OF_DESCRIPTORS = """
+import errno, os, sys
+from lastgood_server.cluster.node_main import main
+from lastgood_server.node.checkpoint.store import CheckpointStore
+def preallocate(self, nbytes, original=CheckpointStore._preallocate):
+    if os.path.exists(sys.argv[1]):
+        raise OSError(errno.ENFILE, os.strerror(errno.ENFILE))
+    original(self, nbytes)
+CheckpointStore._preallocate = preallocate
 sys.exit(main(sys.argv[2:]))
 """
 
@@ -114,3 +127,23 @@ def test_halted_node_reports_its_reason_until_the_marker_is_removed(started, tmp
     cluster.wait_ready()
     with lastgood.sync.connect(cluster.endpoints) as store:
         assert store.space("room").read(0, 6) in (b"before", b"after!")
+
+
+def test_node_that_ran_out_of_descriptors_starts_again(started, tmp_path: Path) -> None:
+    shortage = tmp_path / "shortage"
+    command = (sys.executable, "-P", "-c", SHORT_OF_DESCRIPTORS, str(shortage))
+    cluster = started(command=command, settings={"checkpoint_interval_ms": 100})
+    with lastgood.sync.connect(cluster.endpoints) as store:
+        store.put("room", {"gold": 1})
+    shortage.touch()
+    hasty = lastgood.Timing(timeout_s=5)  # The node may stop before it responds.
+    with lastgood.sync.connect(cluster.endpoints, timing=hasty) as store, suppress(lastgood.LastgoodError):
+        store.put("other", {})
+    until(lambda: not cluster.running())
+    with pytest.raises(LocalClusterError, match=r"status 1: .*Too many open files"):
+        cluster.wait_ready()
+    shortage.unlink()
+    cluster.start()
+    cluster.wait_ready()
+    with lastgood.sync.connect(cluster.endpoints) as store:
+        assert store.get("room") == {"gold": 1}

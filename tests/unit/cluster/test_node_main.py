@@ -12,6 +12,7 @@ import pytest
 
 from lastgood_server.cluster import node_main
 from lastgood_server.cluster.telemetry.logs import format_error_for_user
+from lastgood_server.cluster.telemetry.slow_start import SlowStartReporter
 
 
 async def test_full_collection_runs_between_opening_and_listening(monkeypatch: pytest.MonkeyPatch, tmp_path: Path):
@@ -24,7 +25,7 @@ async def test_full_collection_runs_between_opening_and_listening(monkeypatch: p
         def __init__(self, *rest, **named) -> None:
             """Its order is what counts."""
 
-        def open(self) -> None:
+        def open(self, on_opening) -> None:
             steps.append("opens")
 
         async def begin(self) -> None:
@@ -49,7 +50,7 @@ async def test_full_collection_runs_between_opening_and_listening(monkeypatch: p
     )
     monkeypatch.setattr(node_main, "NodeRuntime", Node)
     monkeypatch.setattr(node_main, "gc", collector)
-    assert await node_main.run(SimpleNamespace(data=tmp_path), None) == 0
+    assert await node_main.run(SimpleNamespace(data=tmp_path), None, SlowStartReporter(str(tmp_path))) == 0
     begins = ["lets be", "opens", "collects", "freezes", "looks again"]
     assert steps == [*begins, "listens", "drains", "stops"]
 

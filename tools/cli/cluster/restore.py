@@ -71,7 +71,7 @@ def restore(directory: Path, target: Path, cluster_id: str, is_copy: bool, as_js
         raise Failure(f"{error}: wait until that process has ended") from None
     except Corrupt as error:
         raise _corrupt_save_failure(directory, target, [error]) from None
-    except (UnusableSave, NewerLevel, FolderDamaged, FailStop, OSError) as error:
+    except (UnusableSave, NewerLevel, FolderDamaged, FailStop, OSError, MemoryError) as error:
         raise Failure(f"nothing was restored: {format_error_for_user(error)}") from None
     report = RestoreReport(
         save=save,
