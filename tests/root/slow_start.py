@@ -81,6 +81,7 @@ def start_with_stalls(seed):
         cluster = LocalCluster.create(root / "cluster", nodes=1, settings=settings, command=command)
         data = Path(cluster.node("n1").data)
         (disk.mount / "data").mkdir()
+        data.rmdir()
         data.symlink_to(disk.mount / "data")
         stack.enter_context(cluster.up())
         rooms = {f"room-{number}": {"map": rng.randbytes(rng.randrange(20_000)).hex()} for number in range(40)}
