@@ -12,6 +12,8 @@ from lastgood import linux
 
 # Offsets in `struct tcp_info` of linux/tcp.h, which only grows at its end.
 TCP_INFO_BYTES: Final = 232
+LAST_DATA_MS: Final = Layout("=52xI")
+LAST_ACKNOWLEDGEMENT_MS: Final = Layout("=56xI")
 ACKNOWLEDGED_BYTES: Final = Layout("=120xQ")
 MIN_RTT_US: Final = Layout("=148xI")
 NO_RTT: Final = 0xFFFFFFFF  # value before the first measurement
@@ -41,6 +43,15 @@ def acknowledged_bytes(sock: Any) -> int | None:
     Zero counts as unknown, because gVisor always reports it.
     """
     return _tcp_info(sock, ACKNOWLEDGED_BYTES) or None
+
+
+def silent_ms(sock: Any) -> int | None:
+    """Returns the time since data or an acknowledgement last arrived, or None if that is unknown."""
+    data_ms = _tcp_info(sock, LAST_DATA_MS)
+    acknowledgement_ms = _tcp_info(sock, LAST_ACKNOWLEDGEMENT_MS)
+    if data_ms is None or acknowledgement_ms is None:
+        return None
+    return min(data_ms, acknowledgement_ms)
 
 
 def rtt_ms(sock: Any) -> float:

@@ -46,10 +46,10 @@ async def ask_before_and_after_a_kill(stall_s: float) -> tuple[bool, bool]:
     try:
         line = await came
         asyncio.get_running_loop().call_soon(time.sleep, stall_s)  # the node stands still right after its ping
-        before = await line.is_alive()
+        before = await line.is_alive(0)
         child.kill()
         child.wait()  # this loop has not heard of it when it asks
-        return before, await line.is_alive()
+        return before, await line.is_alive(0)
     finally:
         child.kill()
         child.wait()
@@ -85,10 +85,10 @@ async def ask_after_a_tls_connection_has_closed(directory) -> bool:
         url = f"https://127.0.0.1:{runner.addresses[0][1]}/"
         async with aiohttp.ClientSession() as http, http.ws_connect(url, ssl=client_tls):
             ((connection, request),) = connections
-            assert await connection.is_alive()
+            assert await connection.is_alive(0)
         while request.transport is not None:
             await asyncio.sleep(0.01)
-        return await connection.is_alive()
+        return await connection.is_alive(0)
     finally:
         await runner.cleanup()
 
