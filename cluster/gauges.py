@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from lastgood_server.cluster.consensus.replica import Replica
+from lastgood_server.cluster.sandbox.budget import NODE_BUDGET
 from lastgood_server.cluster.storage.disk_space import DiskMonitor
-from lastgood_server.cluster.telemetry.metrics import Metrics, memory_limit_bytes, private_bytes
+from lastgood_server.cluster.telemetry.metrics import Metrics, memory_limit_bytes
 from lastgood_server.node.machine import StateMachine
 from lastgood_server.wal.journal import RaftJournal
 from lastgood_server.wal.undo_log import UndoLog
@@ -50,5 +51,5 @@ def sample_node_gauges(
     metrics.set("disk_needed_bytes", disk.needed_bytes)
     metrics.set("disk_full", 1 if disk.full else 0)
     metrics.set("disk_sync_running_seconds", disks.syncs.longest_running_s)
-    metrics.set("memory_private_bytes", private_bytes())
+    metrics.set("memory_private_bytes", NODE_BUDGET.node_bytes())
     metrics.set("memory_limit_bytes", memory_limit_bytes())

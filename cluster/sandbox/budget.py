@@ -107,6 +107,10 @@ class SandboxBudget:
         """Returns the private memory of all sandbox processes."""
         return sum(account.used_bytes for account in self.accounts)
 
+    def node_bytes(self) -> int:
+        """Returns the private memory of the node, including its sandbox processes."""
+        return process_memory().private_bytes + self.used_bytes()
+
     def limit_bytes(self) -> int | None:
         """Returns the lowest limit of the node's control groups, or None if there is none."""
         return min(self._current_limits().values(), default=None)
@@ -169,7 +173,7 @@ class SandboxBudget:
 
     def _usage(self) -> Usage | None:
         usages = [
-            Usage(limit_bytes, group.unreclaimable_bytes() or process_memory().private_bytes + self.used_bytes())
+            Usage(limit_bytes, group.unreclaimable_bytes() or self.node_bytes())
             for group, limit_bytes in self._current_limits().items()
         ]
         return min(usages, key=lambda usage: usage.free_bytes, default=None)

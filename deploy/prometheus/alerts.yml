@@ -36,8 +36,8 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its memory"
           description: >-
-            The kernel kills a node that runs out of memory. Add memory or delete snapshots. Requests also use memory.
-            See docs/limits.md#limits-of-a-node-under-load
+            The kernel kills a node that runs out of memory. The figure includes its sandboxes, whose requests fail
+            first. Add memory or delete snapshots. See docs/limits.md#memory
 
       # ---------------------------------------------------------------- the cluster
       - alert: LastgoodNodeNotReady
