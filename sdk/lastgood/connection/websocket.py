@@ -44,6 +44,11 @@ class Frames:
         self._partial_header = b""  # the start of a frame whose length has not fully arrived
         self._missing_bytes = 0  # the bytes of the last frame that have yet to arrive
 
+    @property
+    def is_within_frame(self) -> bool:
+        """Whether only a part of the last frame has arrived."""
+        return bool(self._missing_bytes or self._partial_header)
+
     def on_aiohttp_delivery(self) -> None:
         """Records that aiohttp has delivered a message."""
         self._messages_in_aiohttp -= 1
