@@ -2,14 +2,14 @@
 
 import json
 import shutil
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 
 import pytest
 
 from lastgood_server.chaos.machines.shim import ShimPage, build_shim
 from lastgood_server.tools.local import LocalCluster
 from lastgood_server.tools.probe import check_detail, ready, ready_checks
-from tests.system.contract_client import get, get_json
+from tests.system.contract_client import get, get_json, send
 from tests.system.forks import FROM_SCRATCH
 from tests.system.users import User, metric
 from tests.waiting import PATIENT, until
@@ -94,6 +94,20 @@ def test_status_names_a_hung_journal_that_prevents_an_election(start_cluster, tm
     user = User(cluster, tmp_path, LASTGOOD_ENDPOINTS=healthy.http)
     description = f"{follower.id}: a sync of {follower.data}/journal"
     until(lambda: description in user.invoke("status").output, "status does not name the sync")
+
+
+def test_write_errors_name_the_sync_if_all_journals_hang(start_cluster):
+    cluster, hang = start_cluster("journal")
+    leader, _ = leader_and_followers(cluster)
+    for node in cluster.nodes:
+        hang(node)
+
+    def is_named_by_an_error():
+        with suppress(TimeoutError):  # a write that has been proposed waits for the sync
+            reply = send("PUT", f"{leader.http}/v1/spaces/arena/data?offset=0", b"x", None, timeout_s=2)
+            return f"a sync of {leader.data}/journal" in reply.body.get("detail", "")
+
+    until(is_named_by_an_error, "no error names the sync")
 
 
 @pytest.mark.parametrize("prefix", ["heap", "undo", "checkpoint"])

@@ -24,6 +24,7 @@ class Room:
     full = False
     quorum_lacks_disk_space = False
     cannot_commit = False
+    is_journal_hung = False
 
     def refusal(self, raw: bytes) -> Refusal:
         return Refusal("storage_full", "no room")

@@ -25,7 +25,7 @@ def submit(operation, cluster_level, outdated_members):
         batcher=Batcher(BatchLimits(1 << 20, 100, 1 << 20, 100, 1)),
         stamper=EntryTimestamper(lambda: 0.0),
         proposer=None,
-        disks=None,
+        disks=Namespace(is_journal_hung=False),
         wall_ms=lambda: 0,
         call_soon=lambda callback: None,
         level_refusal=levels.refusal_for_operation,
