@@ -67,6 +67,7 @@ class Progress:
         "last_acked_seq",
         "last_sent_index",
         "last_sent_seq",
+        "next_index_at_refusal",
         "node",
         "outbox",
         "ping_at",
@@ -119,13 +120,19 @@ class Progress:
         self.follower_status: FollowerStatus | None = None  # the member's latest status report
         self.clock_ahead_ms = 0  # the member's wall clock minus this node's
         self.disk_full_refusals = 0  # consecutive appends that it refused for lack of disk space
+        self.next_index_at_refusal = 0  # where its log ended at the last such refusal
         self.retry_append_at = LONG_AGO  # end of the backoff after such a refusal
 
     @property
     def has_stuck_transfer(self) -> bool:
-        """Whether the member is connected, and reports that its snapshot transfer is waiting."""
-        status = self.follower_status
-        return self.connection_id is not None and status is not None and status.copy_is_stuck
+        """Whether the member reports that its snapshot transfer is waiting for disk space or for a peer."""
+        return self.follower_status is not None and self.follower_status.copy_is_stuck
+
+    @property
+    def transfer_lacks_disk_space(self) -> bool:
+        """Whether the member reports that its snapshot transfer is waiting for disk space."""
+        transfer = None if self.follower_status is None else self.follower_status.copy
+        return self.has_stuck_transfer and transfer is not None and transfer.state == "waiting"
 
     def next_seq(self) -> int:
         self.last_sent_seq += 1
@@ -153,8 +160,9 @@ class Progress:
             self.inflight_bytes -= size_bytes
         return bytes_before - self.inflight_bytes
 
-    def record_disk_full(self, now: float) -> None:
+    def record_disk_full(self, next_index: int, now: float) -> None:
         """Backs off exponentially after the follower has refused entries for lack of disk space."""
+        self.next_index_at_refusal = next_index
         self.disk_full_refusals = min(self.disk_full_refusals + 1, 16)
         self.retry_append_at = now + min(DISK_FULL_RETRY_MAX_S, DISK_FULL_RETRY_S * 2.0**self.disk_full_refusals)
 
