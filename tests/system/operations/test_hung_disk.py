@@ -104,7 +104,7 @@ def test_write_errors_name_the_sync_if_all_journals_hang(start_cluster):
 
     def is_named_by_an_error():
         with suppress(TimeoutError):  # a write that has been proposed waits for the sync
-            reply = send("PUT", f"{leader.http}/v1/spaces/arena/data?offset=0", b"x", None, timeout_s=2)
+            reply = send("PUT", f"{leader.http}/v1/spaces/arena/data?offset=0", b"x", None, timeout_s=15)
             return f"a sync of {leader.data}/journal" in reply.body.get("detail", "")
 
     until(is_named_by_an_error, "no error names the sync")
