@@ -21,8 +21,8 @@ class Blockage(NamedTuple):
 
     blocked_ids: tuple[str, ...] = ()
     prevents_commit: bool = False  # the other connected voters are no quorum
-    # If the blocked voters are a quorum, this one can win their votes. As the leader, it discards the entries that it
-    # lacks, and refuses further writes that do not fit. Without a successor, only more space or more nodes can help.
+    # A blocked voter that the others can elect. As the leader, it discards the entries that it lacks, and refuses
+    # further writes that do not fit. Without a successor, only more disk space or more nodes can help.
     successor: Progress | None = None
 
 
@@ -39,9 +39,17 @@ def find_blockage(voting_followers: Sequence[Progress], needs_snapshot: Callable
         return Blockage()
     # A transfer that waits for a peer is no shortage of space, but its receiver also stores nothing and still votes.
     stalled_count = len(refusing) + sum(peer.has_stuck_transfer for peer in receivers)
-    voter_count = len(voting_followers) + 1
     storing_count = len(connected) + 1 - stalled_count
-    successor = None
-    if 2 * stalled_count > voter_count:
-        successor = max(refusing, key=lambda peer: peer.next_index_at_refusal, default=None)
-    return Blockage(tuple(peer.id for peer in blocked), 2 * storing_count <= voter_count, successor)
+    quorum = (len(voting_followers) + 1) // 2 + 1
+
+    def can_lead(candidate: Progress) -> bool:
+        log_end = candidate.next_index_at_refusal
+        longer_count = sum(peer.next_index_at_refusal > log_end for peer in refusing)
+        equal_count = sum(peer.next_index_at_refusal == log_end for peer in refusing)
+        wins_election = stalled_count - longer_count >= quorum
+        # A leader that cannot commit its own log serves no reads, whereas the current one still does.
+        commits_its_log = storing_count + longer_count + equal_count >= quorum
+        return wins_election and commits_its_log
+
+    successor = next(filter(can_lead, refusing), None)
+    return Blockage(tuple(peer.id for peer in blocked), storing_count < quorum, successor)

@@ -33,6 +33,7 @@ RESPONSE_TIMEOUT_S: Final = 5.0
 STEP_TIMEOUT_S: Final = 40.0
 POLL_S: Final = 0.05
 SUCCESS: Final = frozenset(range(200, 300))
+NO_LEADER: Final = frozenset({503})
 STORAGE_FULL: Final = frozenset({507})
 
 
@@ -164,6 +165,10 @@ class FullDisksRun:
             if "stopped" in self._conditions:
                 # An entry that the running nodes cannot commit blocks all later ones.
                 delete_statuses |= STORAGE_FULL
+                leader_condition, *_ = self._conditions
+                if leader_condition != "healthy":  # a new leader cannot know whether that entry was committed
+                    read_statuses |= NO_LEADER
+                    delete_statuses |= NO_LEADER
         self._expect(write_statuses, "postTx", self._small_write("running-match"))
         self._expect(read_statuses, "getData", {"space": "lobby", "offset": 0, "length": 1})
         self._expect(delete_statuses, "postRollback", {"space": "lobby", "to": "@good"})

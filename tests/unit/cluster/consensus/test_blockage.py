@@ -37,6 +37,8 @@ def follower(number, condition):
         ("refusing refusing healthy", "n2 n3", True, None),
         ("refusing refusing healthy healthy", "n2 n3", False, None),
         ("refusing refusing refusing healthy", "n2 n3 n4", True, "n4"),
+        ("refusing refusing refusing refusing", "n2 n3 n4 n5", True, "n4"),
+        ("refusing refusing refusing down", "n2 n3 n4", True, None),
         ("refusing refusing down healthy", "n2 n3", True, None),
     ],
 )
