@@ -115,6 +115,11 @@ class SandboxBudget:
         """Returns the lowest limit of the node's control groups, or None if there is none."""
         return min(self._current_limits().values(), default=None)
 
+    def total_bytes(self) -> int:
+        """Returns the memory that the limit leaves for all sandboxes together, or 0 if there is no limit."""
+        usage = self._usage()
+        return 0 if usage is None else max(0, usage.free_bytes + self.used_bytes())
+
     def oom_kill_count(self) -> int:
         """Returns a number that increases whenever the kernel kills a process of the group for lack of memory."""
         return sum(group.oom_kill_count() for group in control_groups(self._root))

@@ -85,7 +85,7 @@ async def container(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIte
 
 async def test_task_beyond_the_budget_gets_a_final_error_and_a_log_line(container: Container, capsys) -> None:
     sandbox = container.sandbox()
-    with pytest.raises(SandboxTaskError, match="memory limit of 512 MiB") as raised:
+    with pytest.raises(SandboxTaskError, match="memory limit of 512 MiB leaves 200 MiB free") as raised:
         await sandbox.do(Allocate(200))
     assert raised.value.code == "memory_limit"
     assert capsys.readouterr().err.count("sandbox.memory_limit") == 1
