@@ -3,7 +3,8 @@
 very many spaces, `… service` the same on three nodes, `… soak` an hour under load, `… repair` repairs, `… steady`
 rooms that come and go, `… past` reads of old changes, `… backups` backups of many rooms, `… history_copy` the copy
 of an archive to a new member, `… batches` batch saves and listings, `… live_rollback` a rollback of busy rooms,
-`… cluster_save` saves of a whole cluster, `… incident` the repair of 10,000 live rooms."""
+`… cluster_save` saves of a whole cluster, `… incident` the repair of 10,000 live rooms, `… memory` the memory
+of a node."""
 
 from __future__ import annotations
 
@@ -49,6 +50,7 @@ ASKED_FOR = {
     "transfer": "benchmarks.transfer",
     "hotupdate": "benchmarks.extensions.hotupdate",
     "memento": "benchmarks.states.memento",
+    "memory": "benchmarks.scale.memory",
     "service": "benchmarks.scale.service",
     "soak": "benchmarks.scale.soak",
     "spaces": "benchmarks.scale.spaces",

@@ -22,7 +22,7 @@ pytestmark = pytest.mark.slow
 
 LIMIT_MIB = 256
 HUGE_TILE_COUNT = 3_000_000  # 3 MB that take more than 200 MiB when they are decoded
-LARGE_TILE_COUNT = 400_000  # two such states fit into the budget, but four do not
+LARGE_TILE_COUNT = 280_000  # one diff or search of such a state fits into the budget, but two do not
 
 
 @pytest.fixture(scope="module")
@@ -126,3 +126,17 @@ def test_states_that_the_node_itself_cannot_hold_are_refused(cluster: LocalClust
     status, body = get(f"{cluster.endpoints[0]}/v1/spaces/bulky/state/diff?from=good")
     assert (status, b'"memory_limit"' in body) == (413, True)
     assert group.oom_kill_count() == 0
+
+
+def test_repair_is_undone_within_the_limit(cluster: LocalCluster, group: ControlGroup) -> None:
+    with sync.connect(cluster.endpoints) as store:
+        room = store.space("room", create=True)
+        room.save({"gold": 10})
+        store.repair("reset", lambda case: {"gold": 0}, names=["room"], since="lvc:0")
+        status, body = get(f"{cluster.endpoints[0]}/v1/repairs/reset/undo", {})
+        assert (status, room.load()) == (200, {"gold": 10}), body
+    assert group.oom_kill_count() == 0
+
+
+def test_rollback_to_a_moment_needs_no_sandbox(since: str, cluster: LocalCluster, tmp_path: Path) -> None:
+    User(cluster, tmp_path).run("rollback", "world-huge", "--to", "good")
