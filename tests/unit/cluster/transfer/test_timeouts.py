@@ -75,6 +75,27 @@ def test_connect_timeout_doubles_after_it_expires(world, monkeypatch):
     assert shown[-1] == ("retrying", "n1 (far:7): its bulk port can't be reached: timed out")
 
 
+def test_connect_timeout_stays_short_once_the_latency_is_known(world, monkeypatch):
+    """An attempt of several seconds would outlast the periods in which a flapping link is up."""
+    timeouts_ms = []
+
+    def dial(*_, connect_ms, **__):
+        timeouts_ms.append(connect_ms)
+        if len(timeouts_ms) == 1:
+            with socket.create_server(("127.0.0.1", 0)) as listener:
+                sock = socket.create_connection(listener.getsockname())
+            return wire.TransferSocket(sock, silence_ms=SILENCE_MS, send_ms=SILENCE_MS)
+        if len(timeouts_ms) == 10:
+            client.closed.set()
+        raise TimeoutError("timed out")
+
+    monkeypatch.setattr("lastgood_server.cluster.transfer.client.dial", dial)
+    client = world.node().open().client([("a", 7), ("b", 7)], Base(1, 1, 0, 1, b""), settings=world.settings())
+    with pytest.raises(TransferStopped):
+        client.run()
+    assert timeouts_ms == [500] * 3 + [1000] * 7
+
+
 def test_buffers_are_autotuned_and_silence_timeout_includes_latency(world, monkeypatch):
     """A fixed size switches its tuning off: at 200 ms a twelfth of the rate was left."""
     options, set_option = [], socket.socket.setsockopt
