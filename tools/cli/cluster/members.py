@@ -111,7 +111,10 @@ def add(client: Client, member_id: str, raft: str, bulk: str, http: str, wait_s:
         deadline_s = time.monotonic() + wait_s
         while member.role == "learner" and time.monotonic() < deadline_s:
             await asyncio.sleep(STATUS_POLL_INTERVAL_S)
-            current_member = await none_if_not_found(store.member(member_id))
+            try:
+                current_member = await none_if_not_found(store.member(member_id))
+            except (lastgood.Unavailable, lastgood.NoLeader, lastgood.Installing, lastgood.RateLimited):
+                continue  # The member keeps catching up while the leader restarts.
             if current_member is None:
                 raise Failure(f"{member_id} was removed before it became a voter", code="not_found")
             member = current_member

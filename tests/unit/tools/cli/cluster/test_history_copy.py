@@ -60,6 +60,22 @@ def test_add_succeeds_if_the_copy_outlasts_the_timeout(run, reports, add):
     assert done.code == 0 and "warning: n2: history is" in done.err
 
 
+def test_add_keeps_waiting_while_there_is_no_leader(run, cluster, reports, add):
+    reports([COMPLETE])
+    member = {"id": "n2", "raft": "a:1", "bulk": "a:2", "http": "http://a", "incarnation": "1"}
+    cluster.op_addMember = lambda **_: (201, member | {"role": "learner"})
+    attempts = count()
+
+    def get_member(**_):
+        if next(attempts) < 25:  # more than one call makes within its timeout
+            raise Refuse("no_leader", "no leader is known at the moment")
+        return member | {"role": "voter"}
+
+    cluster.op_getMember = get_member
+    done = run(*add, "1h", "--timeout", "0.5")
+    assert done.code == 0 and "n2 is a voter" in done.text
+
+
 def test_stalled_copy_is_not_awaited(run, reports, add, monkeypatch):
     monkeypatch.setattr(history_copy, "STALL_S", 0.05)
     reports(copying([7]))
