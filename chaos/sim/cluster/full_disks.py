@@ -179,7 +179,8 @@ class FullDisksRun:
         if unsettled(self._world, self._checker) or leader is None or leader.runtime is None:
             return False
         disks = leader.runtime.disks
-        return not disks.quorum_lacks_disk_space and not disks.local_disk.full
+        has_backlog = len(leader.runtime.host.pipeline.batcher) > 0  # a further write could be refused with 429
+        return not disks.quorum_lacks_disk_space and not disks.local_disk.full and not has_backlog
 
     def _expect(self, statuses: frozenset[int], op: str, args: dict[str, Any]) -> None:
         responses = self._send(op, args)
