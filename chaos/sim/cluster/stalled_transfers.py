@@ -8,7 +8,7 @@ finish.
 from __future__ import annotations
 
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from dataclasses import replace
 from typing import Any, Final
 
@@ -30,10 +30,11 @@ from lastgood_server.cluster.transfer import journal_retention, pins
 from lastgood_server.node.pages.heap import HASHED
 
 RULE: Final = "7 copies"
-FAULTS: Final = ("tight_disk", "blocked_port", "overtaking_log", "bad_page", "lost_receiver")
+FAULTS: Final = ("tight_disk", "no_quorum", "blocked_port", "overtaking_log", "bad_page", "lost_receiver")
 STALL_TIMEOUT_S: Final = 2.0  # replaces the product's stall timeouts, which are longer than a run
 STEP_TIMEOUT_S: Final = 15.0
 POLL_S: Final = 0.05
+STATUS_REPORT_S: Final = 2.0  # within this time, the leader learns the condition of its followers
 
 
 class RunAborted(Exception):
@@ -103,6 +104,19 @@ class StalledTransferRun:
         self._start_receiver_then(lambda: self._receiver.fill_disk(4096))
         self._require_reason("no room")
         self._require_nothing_pinned()
+        self._receiver.free_disk()
+
+    def no_quorum(self) -> None:
+        """The receiver lacks disk space while the other follower is down, so that not even a delete can commit."""
+        self._start_receiver_then(lambda: self._receiver.fill_disk(4096))
+        self._require_reason("no room")
+        self._workload.stopped = True
+        self._wait_until("the clients end", lambda: not self._workload.running)
+        self._request("putSpace", {"space": "junk"})
+        self._healthy_follower.crash()
+        self._world.run(STATUS_REPORT_S)
+        self._request("deleteSpace", {"space": "junk"}, statuses=(507,))
+        self._healthy_follower.start()
         self._receiver.free_disk()
 
     def blocked_port(self) -> None:
@@ -178,10 +192,13 @@ class StalledTransferRun:
 
         patches.set(network, "connect", connect_unless_blocked)
 
-    def _request(self, op: str, args: dict[str, Any]) -> None:
+    def _request(self, op: str, args: dict[str, Any], statuses: Container[int] = range(200, 300)) -> None:
         responses: list[Any] = []
         self._world.ask(self._leader.name, op, args, STEP_TIMEOUT_S, responses.append)
-        self._wait_until(f"{op} succeeds", lambda: any(response and response.status < 300 for response in responses))
+        self._wait_until(
+            f"{op} returns a status in {statuses}",
+            lambda: any(response and response.status in statuses for response in responses),
+        )
 
     # ---------------------------------------------------------------- checks
 
