@@ -77,6 +77,10 @@ class SimSocketStream:
     def ping(self) -> None:
         self._put(PING)
 
+    def exception(self) -> BaseException | None:
+        """A simulated stream ends without an error."""
+        return None
+
     def abort(self) -> None:
         self.over = True
         self._end.abort()
