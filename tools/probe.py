@@ -95,12 +95,12 @@ def why_not_ready(url: str, *, trust: Secrets = NO_CLIENT_SECRETS) -> str:
 def link_error(url: str, *, trust: Secrets = NO_CLIENT_SECRETS) -> str | None:
     """Returns the unexpected error that prevents a node from connecting to its peers, or None."""
     # The `links` check is present only when it fails.
-    return check_detail(url, "links", trust=trust)
+    return check_details(url, trust=trust).get("links")
 
 
-def check_detail(url: str, name: str, *, trust: Secrets = NO_CLIENT_SECRETS) -> str | None:
-    """Returns the detail of one check of `/readyz`, or None if the node does not report that check."""
-    return next((check["detail"] for check in _fetch_checks(url, trust) if check["name"] == name), None)
+def check_details(url: str, *, trust: Secrets = NO_CLIENT_SECRETS) -> dict[str, str | None]:
+    """Returns the detail of each check that `/readyz` reports, by name."""
+    return {check["name"]: check["detail"] for check in _fetch_checks(url, trust)}
 
 
 def ready(checks: dict[str, bool]) -> bool:

@@ -27,7 +27,7 @@ log = get_log("cluster.state")
 DIVERGED: Final = "diverged"  # names of checks in /readyz
 DAMAGED: Final = "damaged"
 
-NO_STATE_GUIDE: Final = 'see "No node has a state" in the manual (recovery.md)'
+NO_STATE_GUIDE: Final = "see docs/recovery.md#no-node-has-a-state"
 SET_ASIDE_DIRECTORY: Final = "damaged"
 INVALID_MARKER_FILE: Final = "void"
 STATE_DIRECTORIES: Final = (CHECKPOINT_DIRECTORY, HEAP_DIRECTORY, UNDO_DIRECTORY, "transfer")

@@ -8,7 +8,7 @@ import pytest
 
 from lastgood_server.chaos.machines.shim import ShimPage, build_shim
 from lastgood_server.tools.local import LocalCluster
-from lastgood_server.tools.probe import check_detail, ready, ready_checks
+from lastgood_server.tools.probe import check_details, ready, ready_checks
 from tests.system.contract_client import get, get_json, send
 from tests.system.forks import FROM_SCRATCH
 from tests.system.users import User, metric
@@ -55,7 +55,7 @@ def leader_and_followers(cluster):
 
 def assert_is_reported(cluster, node, path, tmp_path):
     description = f"a sync of {path}"
-    until(lambda: description in (check_detail(node.http, "sync") or ""), "/readyz does not name the sync")
+    until(lambda: description in check_details(node.http).get("sync", ""), "/readyz does not name the sync")
     assert metric(node.http, "disk_sync_running_seconds") >= 5
     log_lines = (cluster.folder / node.id / "node.log").read_text().splitlines()
     assert any('"event":"disk.sync_hung"' in line and path in line for line in log_lines)
@@ -83,7 +83,7 @@ def test_follower_with_a_hung_journal_is_not_ready(start_cluster, tmp_path):
     save(leader, 1)
     assert_is_reported(cluster, follower, f"{follower.data}/journal", tmp_path)
     assert ready_checks(follower.http)["sync"] is False
-    assert check_detail(leader.http, "sync") is None
+    assert "sync" not in check_details(leader.http)
 
 
 def test_status_names_a_hung_journal_that_prevents_an_election(start_cluster, tmp_path):

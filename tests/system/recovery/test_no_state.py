@@ -72,6 +72,7 @@ def test_cluster_serves_again_after_states_are_put_back(started, tmp_path, node_
         until(lambda log=cluster.folder / node.id / "node.log": log.read_text().count('"node.started"') == 2)
         status, body = get(f"{node.http}/readyz")
         assert status == 503 and REASON.encode() in body
+    until(lambda: user.invoke("status").output.count("recovery.md#no-node-has-a-state") == 3)
     cluster.stop()
 
     for node_id in node_ids:
@@ -89,7 +90,7 @@ def test_single_node_serves_again_if_its_state_was_only_marked(started):
     cluster.kill("n1")
     data = cluster.node("n1").data
     mark_invalid(RealDisk(), data, REASON)
-    with pytest.raises(LocalClusterError, match="No node has a state"), cluster.up():
+    with pytest.raises(LocalClusterError, match="no-node-has-a-state"), cluster.up():
         pass
     put_state_back(data)
     assert_serves(cluster, rooms)
