@@ -8,6 +8,7 @@ spec:
   concurrencyPolicy: Forbid
   jobTemplate:
     spec:
+      activeDeadlineSeconds: 10800 # a job that hangs would prevent all later ones
       backoffLimit: 3 # each attempt continues where the last one stopped
       template:
         metadata:

@@ -219,26 +219,55 @@ def test_policy_admits_only_verified_images(changed: dict[str, Any], refused: st
     assert refused is None or refused in failed[0]
 
 
-@pytest.mark.parametrize("others_stay", [True, False])
-def test_pod_needed_for_quorum_waits_unless_all_pods_stop(others_stay: bool, folder: Path, tmp_path: Path) -> None:
-    """Runs the preStop script with stub commands. The node is needed until the service has been
-    looked up three times."""
+STUB_SOCKET_MODULE = """
+import _socket
+def getaddrinfo(host, port):
+    assert host == "lastgood-staying"
+    with open("lookups", "a") as lookups:
+        remaining_errors = {errors}[lookups.tell() :]
+        lookups.write("x")
+    if not remaining_errors:
+        open("safe", "w").close()
+    elif remaining_errors[0]:
+        raise _socket.gaierror(getattr(_socket, remaining_errors[0]), "failed")
+"""
+
+
+@pytest.mark.parametrize(
+    ("lookup_errors", "waits"),
+    [
+        (["", "", ""], True),
+        (["EAI_AGAIN", "EAI_AGAIN", "EAI_FAIL"], True),
+        (["EAI_NONAME", "", "EAI_NONAME"], True),
+        (["EAI_NONAME", "EAI_NONAME"], False),
+        (["EAI_AGAIN", "EAI_NODATA", "EAI_NODATA"], False),
+    ],
+)
+def test_pod_needed_for_quorum_waits_unless_all_pods_stop(
+    lookup_errors: list[str], waits: bool, folder: Path, tmp_path: Path
+) -> None:
+    """Runs the preStop script with stub commands. The node is needed until all `lookup_errors` have been used."""
     objects = build("three", folder)
     staying = objects["Service/lastgood-staying"]["spec"]
     assert staying["clusterIP"] == "None" and not staying.get("publishNotReadyAddresses")
     (container,) = objects["StatefulSet/lastgood"]["spec"]["template"]["spec"]["containers"]
     commands = {
-        "lastgood": 'until [ "$(cat asked)" = xxx ]; do sleep; done; touch waited',
-        "getent": f'[ "$2" = lastgood-staying ] && {str(others_stay).lower()} && [ ! -e waited ] && {{ '
-        '[ "$(cat asked)" = xxx ] || printf x >> asked; }',
+        "lastgood": "until [ -e safe ]; do sleep; done; touch waited",
+        "python": f'PYTHONPATH=. exec {sys.executable} -S "$@"',
         "sleep": f"exec {shutil.which('sleep')} 0.01",
     }
     for name, text in commands.items():
         (tmp_path / name).write_text(f"#!/bin/sh\n{text}\n")
         (tmp_path / name).chmod(0o755)
-    (tmp_path / "asked").touch()
+    (tmp_path / "socket.py").write_text(STUB_SOCKET_MODULE.format(errors=lookup_errors))
     given = {"PATH": f"{tmp_path}:{os.environ['PATH']}"}
     subprocess.run(
         container["lifecycle"]["preStop"]["exec"]["command"], cwd=tmp_path, env=given, timeout=60, check=True
     )
-    assert (tmp_path / "waited").exists() == others_stay
+    assert (tmp_path / "waited").exists() == waits
+
+
+def test_backup_job_has_a_deadline() -> None:
+    """Runs never overlap, so one that hangs would otherwise prevent all later backups."""
+    cron_job = yaml.safe_load((FOLDER / "backup" / "cronjob.yaml").read_text())
+    assert cron_job["spec"]["jobTemplate"]["spec"]["activeDeadlineSeconds"] > 0
