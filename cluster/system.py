@@ -13,6 +13,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
 from lastgood_server.cluster.api.server import ApiRunner, serve
+from lastgood_server.cluster.dialler import Connect, connect
 from lastgood_server.cluster.service.peers.forward import DialStream
 from lastgood_server.cluster.service.peers.reachability import AddressProbe, probe_address
 from lastgood_server.cluster.service.rollback.searches import SearchSandbox, real_sandbox
@@ -34,6 +35,7 @@ class System(StorageSystem):
     session_rng: random.Random  # generates only session IDs
     threads: Threads
     sockets: Sockets
+    connect: Connect  # opens a Raft connection
     lock_folder: Callable[[str], DirectoryLock]  # locks the data directory
     dial_stream: DialStream | None  # connects to another node; None uses a WebSocket that authenticates as a member
     serve: Callable[..., Awaitable[ApiRunner]]  # starts the HTTP server
@@ -71,6 +73,7 @@ def real_system() -> System:
         session_rng=random.SystemRandom(),
         threads=REAL_THREADS,
         sockets=REAL_SOCKETS,
+        connect=connect,
         lock_folder=DirectoryLock.take,
         open_store=open_probed,
         dial_stream=None,

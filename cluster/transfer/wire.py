@@ -12,10 +12,9 @@ import ssl
 import threading
 from collections.abc import Callable, Sequence
 from struct import Struct as Layout
-from time import monotonic
 from typing import Any, Final
 
-from lastgood_server.cluster.consensus.network import Address
+from lastgood_server.cluster.dialler import Address, connect_blocking
 from lastgood_server.cluster.security.listeners import create_listening_socket
 from lastgood_server.cluster.security.tls import node_ids_in_certificate
 from lastgood_server.cluster.transfer.frames import HEADER, Header, check_body, decode_header
@@ -31,21 +30,7 @@ class Sockets:
         Neither side sets a buffer size, because that would disable the kernel's autotuning, which high-latency links
         need.
         """
-        # Name resolution can be slow, so it does not count towards the timeout.
-        candidates = socket.getaddrinfo(*address, type=socket.SOCK_STREAM)
-        deadline = monotonic() + timeout_s
-        last_error = OSError(f"no address is known for {address[0]}")
-        for family, kind, protocol, _, socket_address in candidates:
-            sock = socket.socket(family, kind, protocol)
-            try:
-                sock.settimeout(max(0.001, deadline - monotonic()))
-                sock.connect(socket_address)
-            except OSError as error:
-                sock.close()
-                last_error = error
-            else:
-                return sock
-        raise last_error
+        return connect_blocking(address, timeout_s=timeout_s)
 
     def listen(self, address: Address) -> socket.socket:
         return create_listening_socket(address, backlog=16)

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
 import random
+import ssl
 from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from lastgood_server.chaos.sim.cluster.life import Life
 from lastgood_server.chaos.sim.cluster.loop import NodeLoop
-from lastgood_server.chaos.sim.cluster.network import SimNetwork
+from lastgood_server.chaos.sim.cluster.network import Address, SimNetwork
 from lastgood_server.chaos.sim.cluster.sockets import SimSockets
 from lastgood_server.chaos.sim.cluster.sqlite import SimConnection
 from lastgood_server.chaos.sim.cluster.store import SimCheckpointStore
@@ -71,6 +73,14 @@ def sim_system(
     ) -> SimApi:
         return SimApi(network, loop, service, listen, metrics, access, outbox)
 
+    async def connect(
+        protocol: asyncio.Protocol, address: Address, *, tls: ssl.SSLContext | None, timeout_s: float
+    ) -> asyncio.BaseTransport:
+        transport: asyncio.BaseTransport
+        async with asyncio.timeout(timeout_s):
+            transport, _ = await loop.create_connection(lambda: protocol, *address)
+        return transport
+
     return System(
         open_sqlite=partial(SimConnection, disk),
         work_s=lambda: 0.0,
@@ -83,6 +93,7 @@ def sim_system(
         session_rng=random.Random(hash(rng.getstate()[1])),  # seeded without a draw, which would shift all others
         threads=threads,
         sockets=SimSockets(threads, network, life),
+        connect=connect,
         lock_folder=lambda folder: NoLock(),
         open_store=open_store,
         dial_stream=SimDialler(network, loop),

@@ -11,6 +11,7 @@ from typing import Any, Final
 import aiohttp
 import msgspec
 
+from lastgood.connection.lookups import Resolver
 from lastgood.errors import LastgoodError
 from lastgood.verdicts import is_failed_check
 
@@ -78,8 +79,12 @@ def metric_check(prometheus: str, expression: str) -> Check:
 
 async def _http_get(url: str, query: dict[str, str], bytes_max: int = _RESPONSE_BYTES_MAX) -> bytes:
     timeout = aiohttp.ClientTimeout(total=CHECK_TIMEOUT_S)
+    connector = aiohttp.TCPConnector(resolver=Resolver(wait_s=CHECK_TIMEOUT_S))
     try:
-        async with aiohttp.ClientSession(timeout=timeout) as http, http.get(url, params=query) as response:
+        async with (
+            aiohttp.ClientSession(connector=connector, timeout=timeout) as http,
+            http.get(url, params=query) as response,
+        ):
             if response.status >= 400:
                 raise CheckFailed(f"{url} returned status {response.status}")
             return await response.content.readexactly(bytes_max)
