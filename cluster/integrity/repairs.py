@@ -241,6 +241,8 @@ class NodeRepairs:
             f"{page.location}: {page.last_error or 'not repaired yet'}" for page in self.repairer.corrupt_pages
         ]
         damages = [*map(str, report.damages), *page_errors, *self._archive_errors]
+        if self._replica.state_invalid:  # The scrub finds nothing wrong with the empty state that replaces it.
+            damages.append("this node has rejected its state and has not received another one; see `lastgood status`")
         if self._verify_error:
             damages.append(self._verify_error)
         if self._verify_task is not None and not self._verify_task.done():

@@ -73,6 +73,7 @@ def test_cluster_serves_again_after_states_are_put_back(started, tmp_path, node_
         status, body = get(f"{node.http}/readyz")
         assert status == 503 and REASON.encode() in body
     until(lambda: user.invoke("status").output.count("recovery.md#no-node-has-a-state") == 3)
+    assert user.run("verify", code=1).count("has rejected its state") == 3
     cluster.stop()
 
     for node_id in node_ids:

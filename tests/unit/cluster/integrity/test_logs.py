@@ -134,7 +134,7 @@ class Peers:
         self.reachable = [SimpleNamespace(reachable=True), SimpleNamespace(reachable=True)]
         self.replica = SimpleNamespace(
             role=role, leader="n1", installing=False, drop_journal_through=None, move_leadership=self.move,
-            peers=lambda: self.reachable,
+            peers=lambda: self.reachable, state_invalid=False,
         )  # fmt: skip
         storage = SimpleNamespace(machine=rig.machine, heaps=rig.heaps, journal=None, stored=None)
         transfers = SimpleNamespace(peers=lambda: [PeerAddress(name, "h", 1) for name in states], transfer_context=None)
