@@ -7,6 +7,7 @@ import pytest
 
 from lastgood.errors import BadRequest, Conflict
 from lastgood.routes import Cohort, Match, Rules, Weight, parse_rules
+from lastgood.routes.rules import RULES_MAX
 from lastgood.routes.state import RETAINED_VERSIONS
 from tests.unit.sdk.routes.keys import Keys
 
@@ -121,3 +122,29 @@ def test_failed_trials_do_not_evict_rollback_targets() -> None:
     assert len(keys.rows) <= RETAINED_VERSIONS + 3
     for version in ("v2", "v1"):
         assert keys.do(keys.draft().steps(*keys.draft().rollback_target())).default == version
+
+
+def test_new_url_replaces_the_oldest_that_no_rule_or_rollback_needs() -> None:
+    keys = Keys()
+    testers = Cohort("testers", Match("group", ("test",)), "v1")
+    urls = {"v0": "http://v0", "v1": "http://v1"}
+    keys.do(keys.draft().steps("v0", Rules(default="v0", cohorts=(testers,), targets=urls)))
+    for number in range(2, 150):
+        keys.start(f"v{number}", url=f"http://v{number}")
+        rules = keys.promote()
+    assert list(rules.targets) == ["v1", *(f"v{number}" for number in range(51, 150))]
+
+
+def test_oldest_url_is_retained_while_a_rollback_can_return_to_its_version() -> None:
+    keys = Keys()
+
+    def roll_back() -> Rules:
+        return keys.do(keys.draft().steps(*keys.draft().rollback_target()))
+
+    unused_urls = {f"old{number}": "http://old" for number in range(RULES_MAX - 2)}
+    keys.do(keys.draft().steps("v0", Rules(default="v0", targets={"v0": "http://v0"} | unused_urls)))
+    keys.start("v1", url="http://v1")
+    keys.promote()
+    assert list(keys.start("v2", url="http://v2").targets) == ["v0", *list(unused_urls)[1:], "v1", "v2"]
+    assert roll_back().targets["v1"] == "http://v1"
+    assert roll_back().targets["v0"] == "http://v0"
