@@ -33,8 +33,8 @@ class KeyReader(Reader):
         return self.registry.kv.get(key)
 
     def scan_prefix(self, prefix: str, start: str = "") -> Iterator[tuple[str, KvRow]]:
-        """Yields (key, row) for the keys with a prefix, from the key `start` on. Deleted keys have the value None."""
-        return self.registry.kv.below(prefix, start)
+        """Yields (key, row) for the existing keys with a prefix, from the key `start` on."""
+        return self.registry.kv.existing_below(prefix, start)
 
     def index_of(self, key: str) -> int:
         """Returns an index that increases whenever the key changes."""

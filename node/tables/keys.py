@@ -18,12 +18,14 @@ Methods that work "in slices" are generators that yield wherever the event loop 
 
 from __future__ import annotations
 
-from bisect import bisect_left, insort
+from array import array
+from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable, Collection, Iterator
 from typing import Final, NamedTuple
 
 import msgspec
+import numpy as np
 from blake3 import blake3
 
 from lastgood_server.node.log.results import KvRow
@@ -39,7 +41,6 @@ LOG_MAX: Final = KEYS_MAX  # changes in the log, enough to undo the deletion of 
 LOG_BYTES_MAX: Final = 72 << 20
 CHANGE_OVERHEAD_BYTES: Final = 64  # counted for each logged change, in addition to the previous row
 TOMBSTONES_MAX: Final = 2 * LOG_MAX
-CACHED_PREFIXES_MAX: Final = 1_000  # prefixes whose index is cached; not replicated
 CHANGES_PER_SLICE: Final = 1_000
 
 _CHAIN_HASHER: Final = blake3(derive_key_context="lastgood v1 keys and values")
@@ -76,8 +77,10 @@ class KvBook:
         self.log_bytes = 0
         self.listener: Callable[[Collection[str]], None] | None = None  # gets the changed keys; must not raise
         self._sorted_keys: list[str] = []  # the keys of `rows`, ascending
+        # Two columns in the same order. They are searched without a Python loop, because most rows may be tombstones.
+        self._has_value = bytearray()
+        self._modify_indexes = array("Q")
         self._uncommitted: dict[str, KvRow | None] = {}  # key changed since the last commit -> its previous row
-        self._prefix_indexes: dict[str, int] = {}  # the cache of `index_of_prefix`
         self.table = Rows[str, KvRow](lambda key: self.rows.get(key), lambda: self.rows)
         self.log_table = Rows[int, KvChange](self._find_change, self._logged_seqs, lambda: self.meta.log_seq)
         self.authors = Rows[int, int](newest=lambda: self.meta.newest)  # index of a change -> author number, if known
@@ -103,6 +106,15 @@ class KvBook:
         first, end = self.prefix_bounds(prefix)
         return ((key, rows[key]) for key in self._sorted_keys[bisect_left(self._sorted_keys, start, first, end) : end])
 
+    def existing_below(self, prefix: str, start: str = "") -> Iterator[tuple[str, KvRow]]:
+        """Like `below`, but skips tombstones. During the iteration, keys may be deleted but not created."""
+        first, end = self.prefix_bounds(prefix)
+        position = bisect_left(self._sorted_keys, start, first, end)
+        while (position := self._has_value.find(True, position, end)) >= 0:
+            key = self._sorted_keys[position]
+            yield key, self.rows[key]
+            position += 1
+
     def index_of(self, key: str) -> int:
         """Returns an index that increases when the key changes, and never decreases."""
         row = self.rows.get(key)
@@ -110,13 +122,8 @@ class KvBook:
 
     def index_of_prefix(self, prefix: str) -> int:
         """Returns an index that increases when any key with the prefix changes, and never decreases."""
-        newest_index = self._prefix_indexes.get(prefix)
-        if newest_index is None:
-            if len(self._prefix_indexes) >= CACHED_PREFIXES_MAX:
-                self._prefix_indexes.clear()
-            newest_index = self._prefix_indexes[prefix] = max(
-                (row.modify_index for _, row in self.below(prefix)), default=1
-            )
+        first, end = self.prefix_bounds(prefix)
+        newest_index = int(np.frombuffer(self._modify_indexes, np.uint64)[first:end].max(initial=1))
         return max(newest_index, self.meta.pruned_index)
 
     # ------------------------------------------------------------ changing
@@ -151,11 +158,17 @@ class KvBook:
         if old_row is not None and old_row.value is not None:
             self.key_count -= 1
             self.bytes -= size_of(key, old_row)
+        position = bisect_left(self._sorted_keys, key)
         if row is None:
-            del self.rows[key], self._sorted_keys[bisect_left(self._sorted_keys, key)]
+            del self.rows[key], self._sorted_keys[position], self._has_value[position], self._modify_indexes[position]
             return
         if old_row is None:
-            insort(self._sorted_keys, key)
+            self._sorted_keys.insert(position, key)
+            self._has_value.insert(position, row.value is not None)
+            self._modify_indexes.insert(position, row.modify_index)
+        else:
+            self._has_value[position] = row.value is not None
+            self._modify_indexes[position] = row.modify_index
         self.rows[key] = row
         if row.value is not None:
             self.key_count += 1
@@ -193,11 +206,6 @@ class KvBook:
         self.log_table.changed.update(added_seqs, evicted_seqs)
         self.meta = KvMeta(index, self.meta.pruned_index, seq, hasher.digest(DIGEST_BYTES))
         self.table.changed.update(old_rows)
-        if len(old_rows) > CHANGES_PER_SLICE:
-            self._prefix_indexes.clear()
-        for prefix in self._prefix_indexes:
-            if any(key.startswith(prefix) for key in old_rows):
-                self._prefix_indexes[prefix] = index
         if len(self.rows) - self.key_count > TOMBSTONES_MAX:
             self._prune_tombstones()
         if self.listener is not None:
@@ -217,9 +225,15 @@ class KvBook:
         cutoff_index = (self.log[0].index if self.log else self.meta.newest) - 1
         pruned_keys = {key for key, row in self.rows.items() if row.value is None and row.modify_index <= cutoff_index}
         self.rows = {key: row for key, row in self.rows.items() if key not in pruned_keys}
-        self._sorted_keys = [key for key in self._sorted_keys if key not in pruned_keys]
+        self._index_rows([key for key in self._sorted_keys if key not in pruned_keys])
         self.table.changed |= pruned_keys
         self.meta = self.meta._replace(pruned_index=cutoff_index)
+
+    def _index_rows(self, sorted_keys: list[str]) -> None:
+        rows = [self.rows[key] for key in sorted_keys]
+        self._sorted_keys = sorted_keys
+        self._has_value = bytearray([row.value is not None for row in rows])
+        self._modify_indexes = array("Q", [row.modify_index for row in rows])
 
     # ------------------------------------------------------------ freezing and recovery
 
@@ -236,7 +250,7 @@ class KvBook:
         self.meta = meta
         self.rows = dict(rows)
         self.authors.rows = dict(authors)
-        self._sorted_keys = sorted(self.rows)
+        self._index_rows(sorted(self.rows))
         row_sizes = [size_of(key, row) for key, row in self.rows.items() if row.value is not None]
         self.key_count = len(row_sizes)
         self.bytes = sum(row_sizes)

@@ -69,7 +69,7 @@ def run_steps(key_table: KvBook, steps: list[KvStep], log_index: int, at_ms: int
     failures = []
     for step_number, step in enumerate(steps):
         if step.verb == "delete-tree":
-            for count, (key, _) in enumerate(key_table.below(step.key), 1):
+            for count, (key, _) in enumerate(key_table.existing_below(step.key), 1):
                 key_table.delete(key, index)
                 if count % CHANGES_PER_SLICE == 0:
                     yield None
@@ -107,7 +107,7 @@ def check_capacity(key_table: KvBook) -> Refusal | None:
 
 
 def _get_tree(key_table: KvBook, step: KvStep) -> list[KvStepResult]:
-    return [KvStepResult(key, row) for key, row in key_table.below(step.key) if row.value is not None]
+    return [KvStepResult(key, row) for key, row in key_table.existing_below(step.key)]
 
 
 def _run_step(key_table: KvBook, step: KvStep, index: int) -> list[KvStepResult] | str:

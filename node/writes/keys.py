@@ -117,7 +117,7 @@ def copy_covered_keys(key_table: KvBook, prefix: str, open_updates: Iterable[Upd
         return Refusal(
             "rate_limited", f"{len(key_updates)} updates are open over keys, at most {KEY_UPDATES_MAX} may be"
         )
-    rows = {key: row for key, row in key_table.below(prefix) if row.value is not None}
+    rows = dict(key_table.existing_below(prefix))
     size = sum(size_of(key, row) for key, row in rows.items())
     if len(rows) > COVERED_KEYS_MAX or size > COVERED_BYTES_MAX:
         detail = (

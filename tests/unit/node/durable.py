@@ -165,6 +165,7 @@ def everything(node: DurableNode) -> dict[str, object]:
         "level": (registry.level, registry.lineage, registry.has_atomic_saves, registry.purged_ms, registry.kv.meta),
         "deleted": (
             registry.deleted_spaces[:],
+            {name: rows[:] for name, rows in registry.deleted_by_name.items()},
             registry.deleted_bytes,
             dict(registry.covered_deletions),
             registry.covered_bytes,
