@@ -5,7 +5,7 @@ import { useLoad } from "./store.js";
 import { formatSize, pluralize } from "./format.js";
 import { countChangedRows } from "./database.js";
 import { CancelButton, Dialog, ErrorMessage, Moment, OutdatedPreview, rollbackButtonLabel, useMutation } from "./components.js";
-import { RepairHint, Warnings } from "./warnings.js";
+import { RepairHint, Warnings, describeAuthor } from "./warnings.js";
 
 const FIELDS_MAX = 200;
 const NAMES_SHOWN = 3;
@@ -111,7 +111,7 @@ function summarizeDifferences({ fields, rows, pages_changed: pages }, info) {
 const Preview = ({ report, info }) => html`<ul class="facts" id="dry-run">
   ${report.undone > 0 && html`<li>${pluralize(report.undone, "later change")} would be undone.</li>`}
   ${report.authors?.slice(0, NAMES_SHOWN).map((author) => html`
-    <li>${pluralize(author.count, "change")} by ${author.program ?? "others"}</li>`)}
+    <li>${describeAuthor(author, report.authors, (count) => pluralize(count, "change"))}</li>`)}
   ${report.undone > 0 && html`<${RepairHint} />`}
   <li>${summarizeDifferences(report, info)}</li>
   <li>The current state is kept as a snapshot, so that you can undo the rollback.</li>

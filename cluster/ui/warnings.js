@@ -12,8 +12,17 @@ const joinFirstFew = (texts, separator = ", ") =>
 /** The SDK identifies itself as "lastgood (game-server 2.3.1, pid 812 on box)". */
 const writerName = ({ client, address }) => `${client.replace(/^lastgood \((.*)\)$/, "$1")} (${address})`;
 
+/** If some changes have no known author, every count by author is a lower bound. */
+const boundOf = (authors = []) => (authors.some(({ program, by }) => !program && !by) ? "at least " : "");
+
+/** Describes one of the `authors` of a report, as in "at least 3 by game 2.3". */
+export function describeAuthor({ count, program, by }, authors, format = formatCount) {
+  const name = program ?? by;
+  return name ? `${boundOf(authors)}${format(count)} by ${name}` : `${format(count)} by others`;
+}
+
 const authorBreakdown = (authors = []) => authors.some(({ program }) => program)
-  && `: ${joinFirstFew(authors.map((author) => `${formatCount(author.count)} by ${author.program ?? "others"}`))}`;
+  && `: ${joinFirstFew(authors.map((author) => describeAuthor(author, authors)))}`;
 
 export const RepairHint = () => html`<li>If some of the changes were valid, <code>lastgood repair</code> is the better choice.</li>`;
 
@@ -25,17 +34,17 @@ export function SnapshotTime({ taken, first_taken: firstTaken }) {
 }
 
 /** Leads with the changes that the incident did not cause, because they are probably valid. */
-function UnrelatedChanges({ by_others: byOthers, after_period: afterPeriod }) {
+function UnrelatedChanges({ by_others: byOthers, after_period: afterPeriod, authors, only }) {
   const amounts = [
-    byOthers > 0 && `${pluralize(byOthers, "change")} by other authors`,
-    afterPeriod > 0 && `${pluralize(afterPeriod, "change")} made after the period`,
+    byOthers > 0 && `${boundOf(authors)}${pluralize(byOthers, "change")} by other authors`,
+    afterPeriod > 0 && `${only ? boundOf(authors) : ""}${pluralize(afterPeriod, "change")} made after the period`,
   ].filter(Boolean);
   return amounts.length > 0 && html`<li>This rollback would discard <b>${amounts.join(" and ")}</b>.</li>`;
 }
 
 /** Says how many changes a selective rollback would overwrite. */
 export const SelectiveRollbackCosts = ({ writes, at_most: atMost, authors, only, ...report }) => writes > 0 && html`
-  <${UnrelatedChanges} ...${report} />
+  <${UnrelatedChanges} ...${report} authors=${authors} only=${only} />
   <li>${atMost && "At most "}<b>${pluralize(writes, "change")}</b>
     ${only && ` to ${only}`} would be overwritten, good or bad${authorBreakdown(authors)}.</li>`;
 
@@ -58,8 +67,9 @@ export const FullRollbackCosts = ({ changed, writes, authors, made: createdSince
   ${deletedBytes > 0 && html`<li>The deleted spaces occupy ${formatSize(deletedBytes)} for up to a week.</li>`}
   ${restored > 0 && html`<li>${pluralize(restored, "space")} deleted since would be restored.</li>`}`;
 
-const OneSidedSaves = ({ saves }) => html`
-  <b>This rollback undoes only one side of ${pluralize(new Set(saves.map((save) => save.tx_id)).size, "atomic save")}.</b>${" "}
+const OneSidedSaves = ({ saves, isComplete }) => html`
+  <b>This rollback undoes only one side of ${!isComplete && "at least "}${
+    pluralize(new Set(saves.map((save) => save.tx_id)).size, "atomic save")}.</b>${" "}
   Traded items may be duplicated or lost. Use <code>lastgood repair</code>, or roll back both sides.
   <ul class="facts">
     ${saves.slice(0, SAVES_SHOWN).map((save) => html`
@@ -73,7 +83,7 @@ export function Warnings({ report, children }) {
   const warnings = [
     children,
     ...(report?.warnings ?? []).filter((text) => !notice?.includes(text)),
-    oneSided.length > 0 && html`<${OneSidedSaves} saves=${oneSided} />`,
+    oneSided.length > 0 && html`<${OneSidedSaves} saves=${oneSided} isComplete=${report.one_sided_complete !== false} />`,
     report?.one_sided_complete === false && "Not all undone changes could be checked for atomic saves with other spaces.",
     writers.length > 0
       && `Still written to by ${

@@ -2,18 +2,37 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Final
 
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from lastgood.answers import SpacesRolledBack
+from lastgood.answers import Overwritten, SpacesRolledBack
 from lastgood.shortened_names import SHORTENED_NAMES_WARNING
 from lastgood.states.migration_count import ROLLBACK_WARNING
 
 LISTED_NAMES_MAX: Final = 20
 RELABELLED_NAMES_MAX: Final = 100
 REASON_OUTSIDE_PERIOD: Final = "did not go from good to bad within the period"
+REASON_UNDO_UNKNOWN: Final = "the history no longer shows which values the rollback changed"
+_UNDO_UNKNOWN_PREFIX: Final = f"{REASON_UNDO_UNKNOWN} after "
+
+
+def unknown_undo_reason(moment: str) -> str:
+    """Explains why an undo skips a space. `moment` refers to the state that the rollback replaced."""
+    return f"{_UNDO_UNKNOWN_PREFIX}{moment}"
+
+
+def unknown_undos(result: SpacesRolledBack) -> dict[str, str]:
+    """Returns the spaces that an undo has skipped with `unknown_undo_reason`, each with the moment in that reason."""
+    entries = (entry.partition(f": {_UNDO_UNKNOWN_PREFIX}") for entry in result.without or ())
+    return {space: moment for space, _, moment in entries if moment}
+
+
+def has_unattributed_changes(authors: Iterable[Overwritten], change_count: int) -> bool:
+    """Returns whether some of the changes have no known author, which makes each count by author a lower bound."""
+    return sum(author.count for author in authors if author.by or author.program) < change_count
 
 
 def preview_advice(count: int, *, at_most: bool = False, deleted_count: int = 0, is_undo: bool = False) -> str:
@@ -58,6 +77,11 @@ def with_caveats(result: SpacesRolledBack) -> SpacesRolledBack:
             f"The undo cannot restore {_count(len(result.lost), 'space')}, which the cluster has removed permanently: "
             f"{_list_names(result.lost)}."
         )
+    if skipped_spaces := unknown_undos(result):
+        warnings.append(
+            f"The rollback was not undone in {_list_names([*skipped_spaces])}. You can instead roll back all of "
+            f"{result.only} to the state before the rollback, but that also discards the later changes to it."
+        )
     if result.unexamined:
         warnings.append(
             f"The search did not examine {_count(result.unexamined, 'version')} after the period. A value may have "
@@ -78,15 +102,17 @@ def with_caveats(result: SpacesRolledBack) -> SpacesRolledBack:
 
 def _unrelated_changes_advice(result: SpacesRolledBack) -> str:
     """Leads with the discarded changes that the incident did not cause, because they are probably valid."""
+    is_partial = has_unattributed_changes(result.authors or (), result.writes)
     amounts = []
     if result.by_others:
-        amounts.append(f"{_count(result.by_others, 'change')} by other authors")
+        amounts.append(f"{'at least ' if is_partial else ''}{_count(result.by_others, 'change')} by other authors")
     if result.after_period:
-        amounts.append(f"{_count(result.after_period, 'change')} made after the period")
+        # For entire states, this count follows from the version numbers, and is always exact.
+        bound = "at least " if is_partial and result.only else ""
+        amounts.append(f"{bound}{_count(result.after_period, 'change')} made after the period")
     total = f"{'at most ' if result.at_most else ''}{_count(result.writes, 'later change')}"
     text = f"This rollback would discard {' and '.join(amounts)}, out of {total}."
-    has_unknown_authors = any(author.by is None and author.program is None for author in result.authors or ())
-    if result.at_most or (has_unknown_authors and result.by_others is not UNSET):
+    if result.at_most or (is_partial and result.by_others is not UNSET):
         text += " Not all changes could be examined."
     return f"{text} To keep the valid changes, use `lastgood repair` instead."
 

@@ -78,6 +78,19 @@ async def test_unknown_authors_do_not_count_as_other_authors(leader, monkeypatch
         save(leader, name, -2, "game 1")
     preview = await leader.ask(dry_run=True, to="@good", changed_by="game 2")
     assert preview.by_others == 1 and "Not all changes could be examined" in preview.advice
+    assert preview.advice.startswith("This rollback would discard at least 1 change by other authors")
+
+
+async def test_counts_that_ran_out_of_time_are_shown_as_lower_bounds(leader, monkeypatch) -> None:
+    since = shown(leader.wall_ms - 2_500)
+    until = shown(leader.wall_ms + 500)
+    for turn in range(300):
+        save(leader, "a1", -2 - turn, "game 1")
+    # The time limit expires after the first batch of changes.
+    monkeypatch.setattr(report._OverwriteCounter, "_has_time", lambda counter: not counter.authors)
+    preview = await leader.ask(dry_run=True, since=since, until=until, **SEARCH)
+    assert 0 < preview.after_period < 300
+    assert f"would discard at least {preview.after_period} changes made after the period" in preview.advice
 
 
 async def test_preview_of_one_space_recommends_a_repair_only_if_it_discards_changes(leader) -> None:
