@@ -28,9 +28,8 @@ from lastgood_server.wal.journal import TERMS_KEPT
 if TYPE_CHECKING:
     from lastgood_server.cluster.consensus.core import ConsensusCore
 
-STEP_DOWN_AFTER_S: Final = (
-    2.0  # how long a leader with an invalid state tries to transfer leadership before it steps down
-)
+# How long a leader with an invalid state at least tries to transfer leadership before it steps down.
+STEP_DOWN_AFTER_S: Final = 2.0
 
 
 class Installer:
@@ -92,7 +91,7 @@ class Installer:
         core = self._core
         now = core.io.now()
         if self._step_down_at is None:
-            self._step_down_at = now + STEP_DOWN_AFTER_S
+            self._step_down_at = now + max(STEP_DOWN_AFTER_S, core.settings.election_max_s)
         if now >= self._step_down_at and core.membership.followers:
             self._step_down_at = None
             core.engine.adopt_term(core.membership.followers[0].node, core.engine.term + 1)

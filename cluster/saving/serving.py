@@ -24,7 +24,6 @@ from lastgood_server.cluster.threads import await_callback, in_thread
 from lastgood_server.cluster.transfer.frames import InvalidTransferData, RefusedBody
 from lastgood_server.node.machine import StateMachine
 
-READ_INDEX_TIMEOUT_S: Final = 2.0
 NO_ARCHIVE: Final = ArchiveLimits(capacity_bytes=0, changes_ms=0)
 UNAVAILABLE: Final = RefusedBody("not_yet", "it cannot respond now")
 
@@ -113,7 +112,7 @@ class SaveServer:
     async def _read_index(self) -> int:
         """Returns 0 if no quorum confirms an index soon."""
         with suppress(TimeoutError):
-            async with asyncio.timeout(READ_INDEX_TIMEOUT_S):
+            async with asyncio.timeout(2 * self._replica.peer_timeout_s):
                 read_index: int | None = await await_callback(self._replica.read_barrier)
                 return read_index or 0
         return 0

@@ -16,6 +16,7 @@ from typing import Any, Final
 
 import numpy as np
 
+from lastgood_server.cluster.tcp import prefer_bbr
 from lastgood_server.cluster.telemetry.logs import get_log
 from lastgood_server.cluster.threads import REAL_THREADS, Threads
 from lastgood_server.cluster.transfer.frames import InvalidTransferData, RefusedBody
@@ -23,7 +24,6 @@ from lastgood_server.cluster.transfer.pins import CheckpointPins
 from lastgood_server.cluster.transfer.registry import TransferRegistry
 from lastgood_server.cluster.transfer.session import ServingSession
 from lastgood_server.cluster.transfer.source import PinnedCheckpoint, StateSource
-from lastgood_server.cluster.transfer.tcp import prefer_bbr
 from lastgood_server.cluster.transfer.wire import REAL_SOCKETS, Sockets, TransferSocket
 from lastgood_server.wal.checks import invariant
 

@@ -17,8 +17,8 @@ from typing import Any, Final
 from lastgood_server.cluster.dialler import Address, connect_blocking
 from lastgood_server.cluster.security.listeners import create_listening_socket
 from lastgood_server.cluster.security.tls import node_ids_in_certificate
+from lastgood_server.cluster.tcp import rtt_ms
 from lastgood_server.cluster.transfer.frames import HEADER, Header, check_body, decode_header
-from lastgood_server.cluster.transfer.tcp import rtt_ms
 
 
 class Sockets:

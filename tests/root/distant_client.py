@@ -5,18 +5,23 @@ Runs inside namespaces of its own. The switch delays packets, so the kernels' ac
 
 import itertools
 import os
+import re
 import subprocess
 import sys
 import tempfile
-from contextlib import contextmanager
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 import lastgood
+import lastgood.sqlite
 from lastgood_server.chaos.machines.namespaces import set_up_namespaces
 from lastgood_server.chaos.machines.netns import NamespaceFabric
 from lastgood_server.tools.local import LocalCluster
 from tests.compat.releases import LAST, environ_of
-from tests.system.contract_client import get
+from tests.system.contract_client import get, get_json
 from tests.waiting import PATIENT, until
 
 CLIENT = "n4"
@@ -37,6 +42,21 @@ import os, sys, lastgood
 with lastgood.sync.connect(sys.argv[1]) as store:
     store.space("world", create=True).save({"terrain": os.urandom(int(sys.argv[2]) // 2).hex()})
 """
+SQL_TRANSACTIONS = """
+import contextlib, os, sys, time, lastgood.sqlite
+with contextlib.closing(lastgood.sqlite.connect(sys.argv[1], "shop", timeout=60)) as db:
+    for nbytes in (10, 10, 10, 1_000_000):
+        db.execute("begin immediate")
+        time.sleep(0.5)
+        db.execute("insert into orders values (?)", (os.urandom(nbytes),))
+        db.execute("commit")
+"""
+CHANGES = """
+import os, sys, lastgood
+with lastgood.sync.connect(sys.argv[1]) as store:
+    for _ in range(2):
+        store.space("world").change(lambda state: state.update(terrain=os.urandom(60_000).hex()))
+"""
 
 
 class World:
@@ -46,8 +66,6 @@ class World:
         self.leader = cluster.leader(timeout_s=30)
         self.follower = next(node_id for node_id in cluster.ids if node_id != self.leader)
         self.leader_url = cluster.node(self.leader).http
-        for source, target in itertools.permutations(cluster.ids, 2):
-            fabric.shape(source, target, delay_ms=75)
         for node_id in cluster.ids:
             fabric.shape(CLIENT, node_id, delay_ms=150, rate=UPLINK_BYTES_PER_S)
             fabric.shape(node_id, CLIENT, delay_ms=150)
@@ -77,7 +95,7 @@ class World:
 
 
 @contextmanager
-def world():
+def world(node_rtt_ms=150):
     with tempfile.TemporaryDirectory() as directory, NamespaceFabric(4, seed=1) as fabric:
         fabric.start()
         cluster = LocalCluster.create(
@@ -87,6 +105,8 @@ def world():
             host_of=fabric.host_of,
             launch=lambda node_id, command, environ: (fabric.command_of(node_id, command), environ),
         )
+        for source, target in itertools.permutations(cluster.ids, 2):
+            fabric.shape(source, target, delay_ms=node_rtt_ms / 2)
         with cluster.up():
             yield World(cluster, fabric)
 
@@ -134,6 +154,70 @@ def forwarded_upload_is_sent_once():
         here.fabric.shape(here.follower, CLIENT)
         here.fabric.shape(here.follower, here.leader, delay_ms=5, rate=UPLINK_BYTES_PER_S)
         assert_upload_is_sent_once(here, here.follower, 2_000_000)
+
+
+def sqlite_writer_keeps_its_lease(node_rtt_ms=150):
+    with world(node_rtt_ms) as here, closing(lastgood.sqlite.connect(here.leader_url, "shop", timeout=60)) as db:
+        db.execute("create table orders (content)")
+        db.execute("create table visits (number)")
+        with here.start_client(SQL_TRANSACTIONS) as client:
+            while client.poll() is None:
+                db.execute("insert into visits values (1)")
+        assert client.returncode == 0
+        assert db.execute("select count(*) from orders").fetchall() == [(4,)]
+
+
+def sqlite_writer_keeps_its_lease_with_close_nodes():
+    sqlite_writer_keeps_its_lease(node_rtt_ms=0)
+
+
+def sqlite_writer_keeps_its_lease_with_distant_nodes():
+    sqlite_writer_keeps_its_lease(node_rtt_ms=500)
+
+
+def change_wins_against_a_busy_writer():
+    with world() as here, lastgood.sync.connect(here.leader_url) as store:
+        room = store.space("world", create=True)
+        room.save({"tick": 0, "terrain": ""})
+        with here.start_client(CHANGES) as client:
+            while client.poll() is None:
+                room.change(lambda state: state.update(tick=state["tick"] + 1))
+        assert client.returncode == 0
+
+
+def leadership_moves_between_distant_nodes():
+    def write(number):
+        while not is_finished.wait(number / 50):  # The pauses differ, so that some write has always just been proposed.
+            store.put(f"room-{number}", {"nonce": os.urandom(8).hex()})
+
+    is_finished = threading.Event()
+    with (
+        world(node_rtt_ms=500) as here,
+        lastgood.sync.connect(here.leader_url) as store,
+        ThreadPoolExecutor(20) as pool,
+    ):
+        writers = [pool.submit(write, number) for number in range(20)]
+        try:
+            for successor in (here.follower, here.leader, here.follower):
+                time.sleep(2)
+                status, body = get(f"{here.leader_url}/v1/cluster/leader", {"id": successor})
+                assert status == 200, body
+        finally:
+            is_finished.set()
+        for writer in writers:
+            writer.result()
+
+
+def guard_holds_between_distant_nodes():
+    with world(node_rtt_ms=500) as here:
+        with here.start_migration() as client:
+            assert [here.stored_format() for _ in range(2)] == [2] * 2
+            here.fabric.shape(CLIENT, here.follower, loss=1)
+            assert here.stored_format() == 1
+            client.kill()
+        # A reason with 16 s would mean that the leader took the holder's node for failed.
+        (update,) = get_json(f"{here.leader_url}/v1/updates")
+        assert float(re.search(r"for ([0-9.]+) s", update["reason"])[1]) < 5, update
 
 
 if __name__ == "__main__":

@@ -8,11 +8,11 @@ import threading
 
 import pytest
 
+from lastgood_server.cluster.tcp import MIN_RTT_US, _tcp_info, acknowledged_bytes, prefer_bbr
 from lastgood_server.cluster.transfer.frames import BASELINE_FRAME_BYTES, PAGES_BYTES_MAX, FrameKind, PageCodec
 from lastgood_server.cluster.transfer.peer_link import WINDOW_BYTES_MAX, LinkRate, PeerLink
 from lastgood_server.cluster.transfer.receiver import FetchRequest
 from lastgood_server.cluster.transfer.settings import INITIAL_WINDOW_BYTES
-from lastgood_server.cluster.transfer.tcp import MIN_RTT_US, _tcp_info, acknowledged_bytes, prefer_bbr
 
 FRAME = 256 * 1024
 MB = 1_000_000
