@@ -10,12 +10,12 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
 from lastgood.errors import LastgoodError, Refused
-from lastgood.requests import PauseWrites
+from lastgood.requests import PAUSE_S_MAX, PauseWrites
 
 UNPAUSED_ATTEMPTS: Final = 3  # the number of conflicts before the first pause
 PAUSES_MAX: Final = 2
 FUNCTION_S_MAX: Final = 1.0  # a caller's function that runs longer would outlast the pause
-PAUSE_S: Final = 1.2  # includes time for the load and the save
+PAUSE_S: Final = 1.2  # the time that the last load and save took is added
 
 
 class WriterPause:
@@ -29,15 +29,17 @@ class WriterPause:
         self._remaining_pauses = PAUSES_MAX if is_enabled else 0
         self._conflict_count = 0
         self._tx_id = ""
+        self._duration_s = PAUSE_S
         self.is_due = False  # whether the next attempt should pause the other writers
         self.paused_names: set[str] = set()
         """The spaces that may be paused, including those whose request has had no response."""
 
-    def record_conflict(self, contended_name: str | None, function_s: float) -> None:
+    def record_conflict(self, contended_name: str | None, function_s: float, attempt_s: float) -> None:
         """Records a conflict, and decides whether the next attempt pauses.
 
-        `function_s` is the run time of the caller's function.
+        `function_s` is the run time of the caller's function, and `attempt_s` also includes the load and the save.
         """
+        self._duration_s = min(PAUSE_S_MAX, PAUSE_S + attempt_s - function_s)
         self._conflict_count += 1
         self._names.sort(key=lambda name: name != contended_name)
         can_help = self._remaining_pauses > 0 and function_s <= FUNCTION_S_MAX
@@ -47,10 +49,10 @@ class WriterPause:
         """Pauses the spaces until the transaction `tx_id` arrives. A refusal is not an error."""
         self._tx_id = tx_id
         # The contended space goes first. If another call has paused it, pausing the others would be useless.
-        await self._request(self._names[0], PAUSE_S)
+        await self._request(self._names[0], self._duration_s)
         if self.paused_names:
             self._remaining_pauses -= 1
-            await asyncio.gather(*(self._request(name, PAUSE_S) for name in self._names[1:]))
+            await asyncio.gather(*(self._request(name, self._duration_s) for name in self._names[1:]))
 
     async def end(self) -> None:
         """Releases the spaces after an attempt that did not save. If this fails, the pauses still expire."""
