@@ -202,6 +202,11 @@ def hosts_of(certificate: x509.Certificate, node_id: str) -> tuple[str, ...]:
 def _issue(
     directory: Path, node_id: str, hosts: Sequence[str], ca: x509.Certificate, ca_key: Key, *, days: int, now: datetime
 ) -> IssuedCertificate:
+    if ca.not_valid_after_utc <= now:
+        raise CertsError(
+            f"the CA expired at {ca.not_valid_after_utc:%Y-%m-%d %H:%M:%S} UTC; "
+            f"run `lastgood certs renew {quote(str(directory))} --new-ca` first"
+        )
     certificate, node_key = sign(
         node_id, hosts, ca, ca_key, start=now - CLOCK_SKEW_MARGIN, end=now + timedelta(days=days)
     )

@@ -7,8 +7,10 @@ new files, and open connections are unaffected.
 
 from __future__ import annotations
 
+import math
 import ssl
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final, NoReturn
 
@@ -96,9 +98,29 @@ class NodeTls:
             subjects = ", ".join(sorted(names)) or "no node"
             raise TlsError(f"tls_cert {files.cert}: it was issued for {subjects}, but this node is {self._node_id}")
         server.sslobject_class = http_server.sslobject_class = self._ssl_object_class
+        self.ca_expires_s = _earliest_ca_expiry_s(certificate, files)
         self.expires = str(certificate.get("notAfter", ""))  # in OpenSSL's format
         self.expires_s = ssl.cert_time_to_seconds(self.expires)  # seconds since 1970
         return [server, client, http_server, http_client]
+
+
+def _earliest_ca_expiry_s(certificate: Mapping[str, Any], files: TlsFiles) -> float:
+    """Returns when the first of a certificate's issuers expires. Other CAs, such as a replaced one, do not count."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    _load_ca(context, files)
+    with suppress(OSError):  # the file is being replaced, and will be loaded again
+        context.load_verify_locations(files.cert)  # it contains the intermediate CAs
+    cas = sorted(context.get_ca_certs(), key=_expiry_s)
+    cas_by_subject = {ca["subject"]: ca for ca in cas}  # a CA that was extended counts with its last certificate
+    earliest_s = math.inf
+    while (issuer := cas_by_subject.pop(certificate["issuer"], None)) is not None:
+        earliest_s = min(earliest_s, _expiry_s(issuer))
+        certificate = issuer
+    return earliest_s
+
+
+def _expiry_s(certificate: Mapping[str, Any]) -> int:
+    return ssl.cert_time_to_seconds(certificate["notAfter"])
 
 
 def _reporting_ssl_object(on_failure: Callable[[ssl.SSLError], None]) -> type[ssl.SSLObject]:
