@@ -239,7 +239,8 @@ def _error_from_response(response: http.client.HTTPResponse) -> Refused | http.c
     """Returns Refused, unless the response is a proxy's report that it did not reach a node."""
     status = response.status
     body = response.read()
-    if response.headers.get_content_type() == "application/problem+json":
+    # A node sends the problem document of a redirect as plain JSON.
+    if status == 307 or response.headers.get_content_type() == "application/problem+json":
         with suppress(ValueError, KeyError, TypeError):
             problem = json.loads(body)
             if isinstance(problem["code"], str):
