@@ -7,6 +7,9 @@ caller if another caller has caused an event since it was last loaded or saved, 
 The origin of any other object is unknown: it may be a constant, or a copy of the latest state. It is never refused and
 outdates nothing. An overwrite that involves such an object only causes a warning.
 
+The `default` of a load may be a constant too, so it counts as loaded only once the program has modified it. A program
+may use such an object again after a conflict, so it is never outdated for a caller that has loaded the latest version.
+
 Dicts and lists cannot be referenced weakly, and the ID of a freed object is reused, so the objects are kept alive. A
 periodic sweep releases those that the program no longer references, and the oldest ones beyond the limits. The table is
 shared by all handles, so that the limits hold for the process. It needs no lock, because dict operations are atomic.
@@ -17,8 +20,11 @@ from __future__ import annotations
 import asyncio
 import threading
 import weakref
+from dataclasses import dataclass
 from sys import getrefcount
 from typing import Any, Final, TypeAlias
+
+from lastgood.memento.anything import pack_anything
 
 OBJECTS_MAX: Final = 8_192
 BYTES_MAX: Final = 64 << 20  # the encoded size of all remembered objects
@@ -30,8 +36,24 @@ ENTRY_BYTES: Final = 256  # added to the size of each object
 _SHARED_TYPES: Final = frozenset({type(None), bool, int, float, str, bytes, tuple, frozenset})
 
 Caller: TypeAlias = "weakref.ref[Any]"  # a task or a thread; unlike an ID, the reference is never reused
-# The object, its handle, its event number (None unless it was loaded), its size and its version number.
-_Entry: TypeAlias = "tuple[object, HandleHistory, int | None, int, int]"
+# The object, its handle, its event number (None unless a load returned it), its size, its version number, and a record
+# if it is a default.
+_Entry: TypeAlias = "tuple[object, HandleHistory, int | None, int, int, _Default | None]"
+
+
+@dataclass(slots=True)
+class _Default:
+    """Records whether the program has modified the `default` that a load returned."""
+
+    loaded_digest: int
+    is_modified: bool = False
+
+
+def _digest(value: object) -> int:
+    try:
+        return hash(bytes(pack_anything(value)))
+    except Exception:  # the value may need a codec, and a load must not fail because its default cannot be saved
+        return hash(repr(value))
 
 
 def current_caller() -> Caller:
@@ -89,24 +111,36 @@ class HandleHistory:
         self._informed_callers = weakref.WeakSet[object]()  # those that have loaded or saved the latest version
 
     def record_load(self, value: object, size_bytes: int, caller: Caller, *, is_newer: bool, is_default: bool) -> None:
-        """A default does not count as a loaded object, because it may be a constant of the program."""
         if is_newer:
             self._record_event(caller)
             self._record_version()
-        self._remember(value, size_bytes, caller, is_loaded=not is_default)
+        default = None
+        if is_default and type(value) not in _SHARED_TYPES:
+            default = self._default_of(value) or _Default(_digest(value))
+        self._remember(value, size_bytes, caller, self._event_number, default)
+
+    def detect_modified_default(self, value: object) -> None:
+        """Must be called when a save encodes `value`."""
+        default = self._default_of(value)
+        if default is not None and not default.is_modified:
+            default.is_modified = _digest(value) != default.loaded_digest
 
     def record_save(self, value: object, size_bytes: int, caller: Caller) -> None:
         is_loaded = self._event_number_of(value) is not None
+        default = self._default_of(value)
         if is_loaded:
             self._record_event(caller)
         self._record_version()
-        self._remember(value, size_bytes, caller, is_loaded=is_loaded)
+        event_number = self._event_number if is_loaded or default is not None else None
+        self._remember(value, size_bytes, caller, event_number, default)
 
     def is_outdated(self, value: object, caller: Caller) -> bool:
         """Returns whether saving `value` would certainly discard what another caller has saved or loaded since."""
         event_number = self._event_number_of(value)
         last_event_by_others = self._last_event_by_others if caller is self._last_caller else self._event_number
-        return event_number is not None and event_number < last_event_by_others
+        if event_number is None or event_number >= last_event_by_others:
+            return False
+        return self._default_of(value) is None or caller() not in self._informed_callers
 
     def is_latest(self, value: object) -> bool:
         """Returns whether `value` was loaded or saved as the handle's latest version."""
@@ -119,8 +153,16 @@ class HandleHistory:
         return self._version_number > 0 and not is_latest and caller() not in self._informed_callers
 
     def _event_number_of(self, value: object) -> int | None:
+        """Returns the event number at which `value` was last loaded or saved, or None unless it counts as loaded."""
         entry = recent_objects.entries.get(id(value))
-        return entry[2] if entry is not None and entry[1] is self else None
+        if entry is None or entry[1] is not self:
+            return None
+        default = entry[5]
+        return entry[2] if default is None or default.is_modified else None
+
+    def _default_of(self, value: object) -> _Default | None:
+        entry = recent_objects.entries.get(id(value))
+        return entry[5] if entry is not None and entry[1] is self else None
 
     def _record_event(self, caller: Caller) -> None:
         if caller is not self._last_caller:
@@ -132,7 +174,9 @@ class HandleHistory:
         self._version_number += 1
         self._informed_callers.clear()
 
-    def _remember(self, value: object, size_bytes: int, caller: Caller, *, is_loaded: bool) -> None:
+    def _remember(
+        self, value: object, size_bytes: int, caller: Caller, event_number: int | None, default: _Default | None
+    ) -> None:
         if (task_or_thread := caller()) is not None:
             self._informed_callers.add(task_or_thread)
         if type(value) in _SHARED_TYPES:
@@ -144,5 +188,5 @@ class HandleHistory:
         table.entries.pop(key, None)
         if table.bytes_until_sweep < 0:
             table.sweep()
-        table.entries[key] = value, self, self._event_number if is_loaded else None, size_bytes, self._version_number
+        table.entries[key] = value, self, event_number, size_bytes, self._version_number, default
         table.bytes_until_sweep -= size_bytes + ENTRY_BYTES

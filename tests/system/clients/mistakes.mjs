@@ -100,6 +100,25 @@ const scenarios = {
     await report(async () => (await client.get(name)).gold);
   },
 
+  async straggler() {
+    process.on('warning', ({ message }) => console.log(message.includes('has loaded and saved again')));
+    const room = await client.room(name);
+    const migrate = async () => room.save({ gold: (await room.load()).gold * 100 });
+    let resume, task;
+    await room.guard('v2', 600, async () => {
+      task = new Promise((resolve) => { resume = resolve; }).then(async () => {
+        await report(migrate);
+        await report(() => room.save({ gold: -1 }));
+        await report(async () => (await client.get(name)).gold);
+        await migrate();
+        await migrate();
+      });
+      throw new Error('failed');
+    }).catch(() => {});
+    resume();
+    await task;
+  },
+
   async collections() {
     process.on('warning', ({ message }) => console.log(message.split(' is saved')[0]));
     const serializable = Object.assign(new Set([1]), { toJSON: () => [1] });

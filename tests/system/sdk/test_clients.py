@@ -874,6 +874,13 @@ def test_task_of_a_failed_guard_can_only_save_after_a_load(scenario_command):
 
 @pytest.mark.slow
 @scenarios_of(JAVASCRIPT)
+def test_waiting_task_of_a_failed_guard_is_refused_and_its_retry_warns_once(scenario_command):
+    lines, _ = run_scenario(scenario_command("straggler"))
+    assert lines == ["rolled back", "rolled back", "10", "true"]
+
+
+@pytest.mark.slow
+@scenarios_of(JAVASCRIPT)
 def test_map_or_set_with_entries_warns_once_for_each_path(scenario_command):
     lines, _ = run_scenario(scenario_command("collections"))
     assert lines == ['the Set at "teams/*/tags"', 'the Map at "players"']

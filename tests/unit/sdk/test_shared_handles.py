@@ -181,7 +181,7 @@ async def test_saved_copy_does_not_outdate_its_original(room: lastgood.Space) ->
     assert await room.load() == {"coins": 1}
 
 
-@pytest.mark.parametrize("is_stored", [True, False], ids=["copy", "default"])
+@pytest.mark.parametrize("is_stored", [True, False], ids=["copy of a state", "copy of a default"])
 @pytest.mark.parametrize("is_concurrent", [True, False])
 async def test_other_objects_warn_once_if_they_overwrite_a_save(
     room: lastgood.Space, caplog: pytest.LogCaptureFixture, is_concurrent: bool, is_stored: bool
@@ -194,7 +194,7 @@ async def test_other_objects_warn_once_if_they_overwrite_a_save(
         guild = await room.load(Guild, default=Guild(0))
         await all_loaded.wait()
         guild.coins += 1
-        await room.save(dataclasses.replace(guild) if is_stored else guild)
+        await room.save(dataclasses.replace(guild))
 
     if is_concurrent:
         await asyncio.gather(*(donate() for _ in range(5)))

@@ -1,4 +1,4 @@
-"""A task that a failed guard has started can save again once it has loaded the restored state."""
+"""A task that a failed guard has started can save again after a refused save and a later load."""
 
 from __future__ import annotations
 
@@ -55,6 +55,8 @@ async def test_load_permits_no_save_by_another_task_or_handle(room: lastgood.Spa
     other = await room.store.space(room.name)
 
     async def load_and_save() -> None:
+        with pytest.raises(lastgood.StaleEpoch, match=REFUSAL):
+            await room.save({"moves": -1})
         await room.load()
         await room.save({"moves": 1})
         with pytest.raises(lastgood.StaleEpoch, match=REFUSAL):
