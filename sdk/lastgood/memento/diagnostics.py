@@ -22,6 +22,7 @@ import msgspec
 
 from lastgood.memento.comparison import DEPTH_MAX, instant_key
 from lastgood.memento.mirrors import is_model
+from lastgood.process.listing import AwaitedListing
 
 UNSAVABLE_TYPES: Final[tuple[tuple[str, tuple[type, ...]], ...]] = (
     ("a lock", (_thread.LockType, type(threading.RLock()), asyncio.Lock, threading.Condition, threading.Semaphore)),
@@ -220,7 +221,7 @@ def _describe_difference(saved: Any, loaded: Any) -> str | None:
     if type(saved) in (int, float) and type(loaded) in (int, float):
         is_equal = saved == loaded or (saved != saved and loaded != loaded)
         return None if is_equal else f"{saved!r} comes back as {loaded!r}"
-    if type(saved) is not type(loaded):
+    if type(loaded) is not (list if type(saved) is AwaitedListing else type(saved)):
         return f"{_type_phrase(saved)} comes back as {_type_phrase(loaded)}"
     if isinstance(saved, dict):
         return None if saved.keys() == loaded.keys() else "other keys come back"

@@ -15,7 +15,7 @@ from typing import Any, Final
 from lastgood.memento.diagnostics import find_differences
 from lastgood.memento.frame import Unsavable
 from lastgood.memento.mirrors import is_model
-from lastgood.memento.model_warnings import warn_of_bytes, warn_of_two_names
+from lastgood.memento.model_warnings import warn_of_bytes, warn_of_rounding, warn_of_two_names
 from lastgood.memento.models import PLAIN_TYPES, accepted_names, has_validators, leaves, saved_form, to_plain
 
 VALIDATION_INTERVAL_MAX: Final = timedelta(minutes=1)  # the clock advances less than this between two validations
@@ -78,9 +78,8 @@ def _validate(model: Any) -> tuple[Any, Any]:
     difference = next(find_differences(model, loaded, name, is_exact=False), None)
     if difference is None:
         return model, data
-    lost_names = [
-        field for field in _changed_fields(model, loaded) if not _is_changed_by_validator(model, loaded, field)
-    ]
+    changed_names = _changed_fields(model, loaded)
+    lost_names = [field for field in changed_names if not _is_changed_by_validator(model, loaded, field)]
     if type(loaded) is type(model) and not lost_names and model.model_extra == loaded.model_extra:
         data = to_plain(loaded)
         second_differences = find_differences(loaded, _reload(type(model), data), name, is_exact=False)
@@ -93,6 +92,8 @@ def _validate(model: Any) -> tuple[Any, Any]:
         difference = next(find_differences(*values, f"{name}.{field}", is_exact=False))
     if difference is not None:
         raise Unsavable(f"{difference.path}: {difference.description}", path=difference.path)
+    for field in changed_names:
+        warn_of_rounding(model, loaded, field)
     return loaded, data
 
 

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import logging
+from decimal import Decimal
 from gc import get_referents
 from typing import Any, Final
 
 import msgspec
 
-from lastgood.memento.diagnostics import children
+from lastgood.memento.diagnostics import children, find_differences
 from lastgood.memento.mirrors import is_model
 from lastgood.memento.models import PLAIN_TYPES, accepted_names, has_alternative_names, leaves, to_plain
 from lastgood.memento.schema import report_two_names
@@ -64,6 +65,21 @@ def warn_of_bytes(model: Any, data: Any) -> None:
                     name,
                     cls.__name__,
                 )
+
+
+def warn_of_rounding(model: Any, loaded: Any, name: str) -> None:
+    """Warns if a field's type has rounded a number, which the save cannot distinguish from a validator's change."""
+    cls = type(model)
+    for difference in find_differences(getattr(model, name, None), getattr(loaded, name), name, is_exact=False):
+        is_number = isinstance(difference.saved, int | Decimal) and type(difference.loaded) is float
+        if is_number and float(difference.saved) == difference.loaded and is_first_time("rounding", cls, name):
+            _log.warning(
+                "%s.%s is saved as %r, because a float cannot hold %s exactly. Declare it as int or Decimal",
+                cls.__name__,
+                difference.path,
+                difference.loaded,
+                difference.saved,
+            )
 
 
 def _holds_bytes(data: Any) -> bool:

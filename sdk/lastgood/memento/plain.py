@@ -27,6 +27,7 @@ from lastgood.memento.mirrors import has_fields, is_model
 from lastgood.memento.model_validation import dump_model
 from lastgood.memento.proving import VALUES_PER_STEP, split_into_columns
 from lastgood.memento.structs import DEFERRED_CHECK_BYTES_MIN, DeferredChecks, explain_encoding_errors
+from lastgood.process.listing import AwaitedListing
 
 EXTENSION_CODE: Final = 1
 LOSSLESS_TYPES: Final = {NoneType, bool, float, str, bytes}
@@ -141,7 +142,7 @@ def _with_extensions(value: Any, reject: Converter, exact: bool) -> Any:
     cls: Any = type(value)
     if (cls is int and INT_MIN <= value <= INT_MAX) or cls in LOSSLESS_TYPES:
         return value
-    if cls is list or (cls is tuple and not exact):
+    if cls is list or cls is AwaitedListing or (cls is tuple and not exact):
         return [child if type(child) in LOSSLESS_TYPES else _with_extensions(child, reject, exact) for child in value]
     has_lossless_keys = cls is dict and LOSSLESS_TYPES.issuperset(map(type, value))
     if not has_lossless_keys and not exact and cls in (dict, set, frozenset):

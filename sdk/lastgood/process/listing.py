@@ -2,10 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Generator
+from collections.abc import AsyncGenerator, AsyncIterator, Generator
 from typing import Any, TypeVar
 
 T = TypeVar("T")
+
+
+class AwaitedListing(list[T]):
+    """Supports `async for`, because a wrapper for tracing may await every awaitable result before it returns it.
+
+    It is saved like a plain list, unlike other subclasses.
+    """
+
+    __slots__ = ()
+
+    async def __aiter__(self) -> AsyncIterator[T]:
+        for item in self:
+            yield item
 
 
 class Listing(AsyncGenerator[T, None]):
@@ -32,4 +45,4 @@ class Listing(AsyncGenerator[T, None]):
         return self._collect().__await__()
 
     async def _collect(self) -> list[T]:
-        return [item async for item in self._items]
+        return AwaitedListing([item async for item in self._items])

@@ -109,12 +109,41 @@ def test_untouched_fields_survive_a_change_of_the_encoding():
 
 
 def test_changed_bytes_of_a_json_state_are_encoded_once(caplog):
-    def edit(account):
-        account.key = b"hi"
-        account.salts.append(b"def")
-
-    assert change(as_json(ACCOUNT), Account, edit) == as_json(ACCOUNT | {"key": "aGk=", "salts": ["abc", "def"]})
+    saved = change(as_json(ACCOUNT), Account, lambda account: setattr(account, "key", b"hi"))
+    assert saved == as_json(ACCOUNT | {"key": "aGk="})
     assert caplog.messages == []
+
+
+def test_added_bytes_convert_a_json_state_so_that_other_readers_get_the_same_values():
+    class Player(BaseModel):
+        salt: bytes
+        scores: dict[int, int]
+
+    def edit(player):
+        player.salt = b"salt"
+        player.scores[7] = 1
+
+    saved = change(as_json({"salt": "", "scores": {}}), Player, edit)
+    assert unpack_anything(saved) == {"salt": b"salt", "scores": {7: 1}}
+    assert unpack_anything(saved, msgspec.defstruct("Player", [("salt", bytes)])).salt == b"salt"
+    assert unpack_anything(as_json({"salt": "salt", "scores": {"7": 1}}), Player) == unpack_anything(saved, Player)
+
+
+@pytest.mark.parametrize(("amount", "is_rounded"), [(2**60 + 1, True), (2**60, False), (-5, False)])
+def test_number_that_a_model_with_a_validator_rounds_warns_once(amount, is_rounded, caplog):
+    class Wallet(BaseModel):
+        amount: float
+
+        @field_validator("amount")
+        @classmethod
+        def clamp(cls, value):
+            return max(0.0, value)
+
+    wallet = Wallet(amount=0)
+    wallet.amount = amount
+    for _ in range(2):
+        assert unpack_anything(pack_anything(wallet)) == {"amount": float(max(0, amount))}
+    assert ["Wallet.amount" in message for message in caplog.messages] == [True] * is_rounded
 
 
 TICKS = count()
