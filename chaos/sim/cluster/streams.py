@@ -81,6 +81,10 @@ class SimSocketStream:
         """A simulated stream ends without an error."""
         return None
 
+    def is_uploading(self) -> bool:
+        """A simulated message arrives in one piece."""
+        return False
+
     def abort(self) -> None:
         self.over = True
         self._end.abort()
