@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable
 from typing import Final
 
 import lastgood
+from lastgood.api.keys import KEY_STEPS_MAX, KeyStep
 from lastgood.files import in_parallel
 from lastgood_server.node.log.limits import StateLimits
 
@@ -22,6 +23,38 @@ async def create_idle_rooms(store: lastgood.Store, prefix: str) -> None:
         await store.put(name, {"room": name, "gold": 0})
 
     await in_parallel([f"{prefix}{number:04}" for number in range(IDLE_ROOMS)], CONCURRENCY, create)
+
+
+async def close_matches(store: lastgood.Store, prefix: str, count: int) -> None:
+    """Leaves deleted spaces whose names begin with the prefix."""
+
+    async def play(name: str) -> None:
+        await store.put(name, {"score": 1})
+        await store.delete(name)
+
+    await in_parallel([f"{prefix}{number}" for number in range(count)], CONCURRENCY, play)
+
+
+async def rewind_matches(store: lastgood.Store, prefix: str, count: int) -> None:
+    """Leaves fences, by rolling back matches that each have their own prefix and then stay idle."""
+
+    async def play(match_prefix: str) -> None:
+        await store.put(f"{match_prefix}board", {"move": 0})
+        await store.snapshot_many(prefix=match_prefix, label="round")
+        await store.rollback(prefix=match_prefix, to="@round")
+
+    await in_parallel([f"{prefix}{number}:" for number in range(count)], CONCURRENCY, play)
+
+
+async def finish_jobs(store: lastgood.Store, prefix: str, count: int) -> None:
+    """Leaves the tombstones of deleted keys under the prefix."""
+
+    async def create(start: int) -> None:
+        numbers = range(start, min(count, start + KEY_STEPS_MAX))
+        await store.kv.txn([KeyStep("set", f"{prefix}{number}", b"1") for number in numbers])
+
+    await in_parallel(range(0, count, KEY_STEPS_MAX), CONCURRENCY, create)
+    await store.kv.txn([KeyStep("delete-tree", prefix)])
 
 
 async def age(

@@ -41,7 +41,7 @@ def describe_usage(registry: Registry, uids: Sequence[int]) -> list[SpaceUsage]:
     oldest_seq = min((space.seen for space in spaces), default=registry.bulk.seq)
     pinning: list[BulkSnapshot] = []
     labelling: list[BulkSnapshot] = []
-    for operation in registry.bulk.since(oldest_seq):
+    for operation in registry.bulk.candidates_since(oldest_seq, [(space.uid, space.name) for space in spaces]):
         if isinstance(operation, BulkSnapshot) and not operation.has_expired(registry.now_ms):
             if operation.pin is not None and _prevents_deletion(registry, operation.label, [operation.pin]):
                 pinning.append(operation)

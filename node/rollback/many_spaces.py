@@ -119,7 +119,7 @@ class BulkRollbacks:
         for older in request.spaces:
             metadata = registry.metadata_of(older.uid)
             if metadata is not None and metadata.gone is None:
-                pending = [operation for operation in registry.bulk.since(metadata.seen) if operation.covers(metadata)]
+                pending = registry.bulk.pending_for(metadata)
                 is_at_snapshot = pending == [bulk_snapshot]
                 if isinstance(older, Replacement) and may_defer and is_at_snapshot and metadata.lvc == older.base_lvc:
                     deferred_replacements.append(older)

@@ -5,7 +5,8 @@ Equal states have equal digests, regardless of the node, process or checkpoint f
 - all counters;
 - the metadata of each space, and the bounds of its undo window;
 - the content, version and dirty-tracking mark (node/pages/page_table.py) of every page, including those of snapshots;
-- the number, but not the content, of sessions, idempotency keys and staged transactions.
+- the number, but not the content, of sessions, idempotency keys and staged transactions;
+- from level AUDITED_TABLES on, checksums of the last uses of authors, and of the fences.
 
 While the entry is applied, references to the state are collected into an `AuditView`. A worker thread then hashes the
 spaces that have changed since the previous audit. Views must therefore be processed one at a time, in order. After a
@@ -53,7 +54,7 @@ class AuditView:
     index: int
     initial_digests: DigestTable | None
     meta: StateMeta
-    counts: tuple[int, int, int]  # idempotency keys, sessions and staged transactions
+    counts: list[int]  # the sizes or checksums of tables
     spaces: dict[int, AnyImage]
     removed_uids: set[int]
 

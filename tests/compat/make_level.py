@@ -17,7 +17,9 @@ from pathlib import Path
 from typing import Any
 
 import lastgood
+from lastgood_server.chaos.aging import rewind_matches
 from lastgood_server.node.log.levels import LEVEL
+from lastgood_server.node.rollback.fences import RECENT_FENCES_MAX
 from lastgood_server.tools.local import LocalCluster
 from tests.compat.releases import is_released
 
@@ -75,6 +77,10 @@ async def fill(endpoints: list[str]) -> dict[str, Any]:
         await store.put("match-2", {"score": 2})
         deleting = await store.rollback(prefix="match-", to="@kickoff")
 
+        # The oldest of these fences are retired.
+        await rewind_matches(store, "rewound-", RECENT_FENCES_MAX + 4)
+        epochs = {space.name: space.epoch async for space in store.spaces(prefix="rewound-")}
+
         # A release that has ended well, and can be taken back with its spaces.
         table = await store.space("table-1", create=True)
         await table.save({"bet": 5})
@@ -91,7 +97,14 @@ async def fill(endpoints: list[str]) -> dict[str, Any]:
             held = await space.read()
             kept = {str(one.id): {"label": one.label, "root": one.root} async for one in space.snapshots()}
             spaces[name] = {"size": len(held), "sha256": hashlib.sha256(held).hexdigest(), "snapshots": kept}
-    return {"spaces": spaces, "states": states, "moments": moments, "rooms": SPACES, "undo": deleting.undo}
+    return {
+        "spaces": spaces,
+        "states": states,
+        "moments": moments,
+        "rooms": SPACES,
+        "undo": deleting.undo,
+        "epochs": epochs,
+    }
 
 
 def main() -> None:

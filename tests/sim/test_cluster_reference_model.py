@@ -6,6 +6,7 @@ import random
 from contextlib import ExitStack
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -37,6 +38,7 @@ from lastgood_server.node.log.commands import (
 from lastgood_server.node.log.levels import LEVEL, Build
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.pages.damage import LocalCorruption
+from lastgood_server.node.rollback import fences
 from lastgood_server.wal.checks import InvariantViolation
 from tests.unit.node.rig import Rig
 
@@ -146,6 +148,7 @@ def play(seed: int, entries: int = 150, plant: str | None = None) -> list[tuple[
     with ExitStack() as stack:
         if plant is not None:
             PLANTS[plant].plant(stack)
+        stack.enter_context(patch.object(fences, "RECENT_FENCES_MAX", seed % 2))
         checker = Checker()
         checker.world = SimpleNamespace(time_s=0.0, bad=lambda kind, text: found.append((kind, text)))
         limits = StateLimits(events_max=40, update_spaces_max=1 if seed % 3 == 1 else 1_024)

@@ -13,6 +13,7 @@ from zlib import crc32
 
 from lastgood_server.chaos.sim.cluster.digest import Facts, Look, common_facts, encoded_crc, space_mark, space_sum
 from lastgood_server.chaos.sim.cluster.promises import Promises
+from lastgood_server.chaos.sim.cluster.retention import RetentionTruth
 from lastgood_server.chaos.sim.cluster.roster import Roster
 from lastgood_server.chaos.sim.cluster.slots import SlotGuard
 from lastgood_server.chaos.sim.cluster.transfer_limits import TransferLimits
@@ -51,6 +52,7 @@ class Checker(Watch):
         self.world: World | None = None
         self.counts: Counter[str] = Counter()
         self.truth = Truth(self.bad, lambda: 0.0 if self.world is None else self.world.time_s)
+        self.retention = RetentionTruth(self.bad)
         self.roster = Roster(self)
         self.promises = Promises(self)
         self.transfers = TransferLimits(self)
@@ -226,7 +228,9 @@ class Checker(Watch):
             if not self.promises.applied_first(node, index, term, raw, self._newest):
                 return
             self._newest = index
-            self.truth.entry(index, decode_command(raw), outcomes, machine)
+            command = decode_command(raw)
+            self.retention.entry(index, command, machine)
+            self.truth.entry(index, command, outcomes, machine)
             self.applied_at[index] = Applied(term, entry_crc, outcome_crc, facts, name)
         elif (first.term, first.entry_crc) != (term, entry_crc):
             self.bad(
@@ -361,7 +365,7 @@ class Checker(Watch):
                 self.bad("2 equal roots", f"{name} {how} another state of {space.name} at {index} than was there")
         self._see_snapshots(name, machine, index)
         self._see_keys(name, machine, how)
-        for ring in (machine.registry.events.snapshot_ring, machine.registry.events.other_ring):
+        for ring in machine.registry.events.rings:
             for event in ring:
                 self._same_event(name, event)
 

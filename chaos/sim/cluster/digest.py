@@ -147,10 +147,11 @@ def common_facts(machine: StateMachine) -> Facts:
     return (
         registry.required_build, registry.now_ms, registry.epoch_counter, registry.undo_index.meta, registry.purged_ms,
         registry.has_atomic_saves,
-        events.seq, len(events.snapshot_ring), len(events.other_ring),
+        events.seq, *map(len, events.rings), registry.authors.checksum,
         len(idempotency.keys), idempotency.session_seq, tuple(sorted(sessions)), tuple(sorted(stages)),
         len(registry.by_name),
         bulk.seq, len(bulk.operations), bulk.materialized_count(bulk.taken), tuple(map(astuple, bulk.pending)),
+        tuple(bulk.fences), tuple(sorted(bulk.retired_fence_seqs)),
         len(registry.deleted_spaces),
         updates.seq, tuple(updates.open.values()), tuple(sorted(updates.ended)), updates.open_spaces,
     )  # fmt: skip

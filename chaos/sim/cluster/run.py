@@ -24,8 +24,10 @@ from lastgood_server.chaos.sim.cluster.world import World
 from lastgood_server.cluster.archive import archivist, complete, recorder, sampler
 from lastgood_server.cluster.consensus.replica import ReplicaConfig
 from lastgood_server.node.archive import drafts, records, run_copy, run_lookup, runs, store, worker
+from lastgood_server.node.rollback import fences
 from lastgood_server.node.state import freeze_ahead as preparing
 from lastgood_server.node.state import space_cache as spaces
+from lastgood_server.node.tables import authors
 from lastgood_server.node.undo import record
 
 STEP_S = 0.25
@@ -85,6 +87,8 @@ def run_seed(
         patches = stack.enter_context(Patches())
         patches.set(preparing, "SPACES_AHEAD", scenario.spaces_ahead)
         patches.set(spaces, "OBJECTS_MAX", scenario.objects_max)
+        patches.set(authors, "AUTHORS_MAX", scenario.authors_max)
+        patches.set(fences, "RECENT_FENCES_MAX", scenario.recent_fences_max)
         _size_appends(patches, scenario)
         _size_archive(patches, world)
         decode_in_process(patches)

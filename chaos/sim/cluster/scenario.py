@@ -65,6 +65,8 @@ class Scenario:
     undo_bytes_total: int = 256 * KIB
     undo_records_max: int = 200
     events_max: int = 60
+    authors_max: int = 100_000
+    recent_fences_max: int = 64
     key_ttl_ms: int = 20_000
     stage_ttl_ms: int = 5_000
     session_window: int = 64
@@ -150,6 +152,8 @@ def draw(seed: int, node_count: int, plant: str | None = None) -> Scenario:
         undo_bytes_total=rng.choice([24, 64, 256]) * KIB,
         undo_records_max=rng.choice([8, 30, 200]),
         events_max=rng.choice([8, 60, 10_000]),
+        authors_max=random.Random(f"authors/{seed}").choice([6, 100_000]),
+        recent_fences_max=random.Random(f"fences/{seed}").choice([0, 1, 64]),
         checkpoint_bytes=rng.choice([2, 6, 20]) * KIB,
         checkpoint_interval_ms=rng.choice([200, 700, 3_000]),
         heap_step_bytes=rng.choice([16, 64]) * KIB,
@@ -216,6 +220,7 @@ def draw_archive(seed: int, node_count: int, plant: str | None = None) -> Scenar
         draw(seed, node_count, plant),
         **rng.choice([FULL_ARCHIVE, {"archive_bytes": AMPLE_ARCHIVE_BYTES}, {"archive_bytes": AMPLE_ARCHIVE_BYTES}]),
         span_ms=rng.choice(SPANS_MS),
+        authors_max=100_000,  # The model of the past expects every author to be known.
         load_s=4.0,
         undo_records_max=rng.choice([1, 3]),
         journal_bytes_max=rng.choice([32 * KIB, 2 * MIB]),

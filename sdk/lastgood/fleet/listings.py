@@ -95,6 +95,7 @@ async def list_changes(fleet: Fleet, request: requests.GetChanges) -> Changes:
         deleted=sum(report.deleted for report in reports),
         other_authors=other_authors[:ROWS_MAX] or UNSET,
         incomplete=dict(gaps[:ROWS_MAX]) or UNSET,
+        deleted_by_unknown=sum(report.deleted_by_unknown or 0 for report in reports) or UNSET,
     )
 
 

@@ -161,6 +161,8 @@ def everything(node: DurableNode) -> dict[str, object]:
             registry.updates.next_due_ms,
         ),
         "events": (registry.events.seq, registry.events.dropped, machine.events(0, limit=10_000)),
+        "authors": (registry.authors.seq, registry.authors.checksum),
+        "fences": list(registry.bulk.fences),
         "undo": (registry.undo_index.bytes, registry.undo_index.retained_bytes, registry.undo_index.meta),
         "level": (registry.level, registry.lineage, registry.has_atomic_saves, registry.purged_ms, registry.kv.meta),
         "deleted": (

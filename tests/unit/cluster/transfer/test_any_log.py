@@ -14,6 +14,8 @@ from msgspec.structs import replace
 
 from lastgood_server.node.log import commands as ops
 from lastgood_server.node.log.results import Refusal, Replayed
+from lastgood_server.node.rollback import fences
+from lastgood_server.node.tables import authors
 from tests.compat.random_log import RandomLog
 from tests.compat.replay import Replay
 from tests.tiers import slow_after
@@ -92,7 +94,9 @@ def add_accepted_operation(log, generate):
 
 
 @pytest.mark.parametrize("seed", slow_after(2, SEEDS))
-async def test_restart_and_transfer_reproduce_the_state(world, calls, tmp_path, seed):
+async def test_restart_and_transfer_reproduce_the_state(world, calls, tmp_path, monkeypatch, seed):
+    monkeypatch.setattr(authors, "AUTHORS_MAX", 2)
+    monkeypatch.setattr(fences, "RECENT_FENCES_MAX", 0)
     # With two spaces per update at most, operations on a prefix become bulk operations.
     limits = replace(LIMITS, update_spaces_max=2) if seed % 2 else replace(LIMITS, undo_bytes_total=1 << 20)
     log = RandomLog(seed, replay=CountingReplay()).start(limits)

@@ -13,6 +13,7 @@ from blake3 import blake3
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from lastgood.api.operation import Author
 from lastgood_server.node.checkpoint.rows import (
     LEAF,
     LZ4_BLOCK,
@@ -28,6 +29,7 @@ from lastgood_server.node.checkpoint.rows import (
 from lastgood_server.node.log.commands import (
     UNCOMPRESSED_MARKER,
     AbortUpdateOp,
+    Authored,
     CreateSpaceOp,
     DeleteSpaceOp,
     Key,
@@ -49,10 +51,12 @@ from lastgood_server.node.log.commands import (
     pack_pages,
 )
 from lastgood_server.node.log.levels import (
+    AUTHOR_LAST_USE,
     DELETION_HISTORY,
     DISTINCT_UNDOS,
     LAST_CHANGE_TIMES,
     PACKED_SPACES,
+    RETIRED_FENCES,
     ROLLBACK_HISTORY,
     SNAPSHOT_ORIGINS,
     SPARSE_UNDO_BLOBS,
@@ -62,7 +66,7 @@ from lastgood_server.node.log.levels import (
 from lastgood_server.node.log.limits import POSITION_BITS, StateLimits
 from lastgood_server.node.pages.heap import HeapSet
 from lastgood_server.node.pages.page_table import FROZEN, Leaf
-from lastgood_server.node.rollback import many_spaces
+from lastgood_server.node.rollback import fences, many_spaces
 from lastgood_server.node.state.roots import hash_leaf
 from lastgood_server.node.tables import bulk
 from lastgood_server.wal.checks import Corrupt
@@ -103,6 +107,7 @@ def test_level_1_rows_match_golden_file(tmp_path):
     found = listing(node)
     assert {line.split()[0] for line in found.splitlines()} == set(TABLES) - {
         "author",
+        "author_use",
         "clock",
         "kv",
         "kv_author",
@@ -221,6 +226,29 @@ def test_rollback_of_some_members_matches_golden_file(tmp_path):
     node.checkpoint()
     assert [rollback.part for rollback in node.machine.registry.by_name["a"].rollbacks] == [3]
     assert_golden(GOLDEN.parent / "checkpoint-members.txt", listing(node, (SPACE, "mark")), level=DISTINCT_UNDOS)
+
+
+def test_last_uses_of_authors_match_golden_file(tmp_path):
+    node = DurableNode(str(tmp_path / "n"), [], level=AUTHOR_LAST_USE - 1)
+    for name in "ab":
+        node.apply(CreateSpaceOp(name, ident=Authored(Author(None, name, "::1"))), now_ms=1_000)
+    node.apply(RaiseLevel(Build(AUTHOR_LAST_USE, "0.11.0")), now_ms=1_001)
+    node.apply(Tx("b", [(0, b"x")], ident=Authored(2)), now_ms=7_200_000)
+    node.checkpoint()
+    assert node.machine.registry.authors.last_uses.rows == {2: 3}
+    found = listing(node, ("author", "author_use"))
+    assert_golden(GOLDEN.parent / "checkpoint-authors.txt", found, level=AUTHOR_LAST_USE)
+
+
+def test_retired_fences_match_golden_file(tmp_path, monkeypatch):
+    monkeypatch.setattr(fences, "RECENT_FENCES_MAX", 1)
+    node = DurableNode(str(tmp_path / "n"), [], level=RETIRED_FENCES)
+    for name in "ab":
+        node.apply(CreateSpaceOp(name), TakeSnapshotsOp(prefix=name, label="good"), now_ms=1_000)
+        node.apply(RollbackSpacesOp("@good", name), now_ms=1_001)
+    node.checkpoint()
+    assert node.machine.registry.bulk.retired_fence_seqs == {3}
+    assert_golden(GOLDEN.parent / "checkpoint-fences.txt", listing(node, ("mark",)), level=RETIRED_FENCES)
 
 
 def test_blob_row_with_holes_matches_golden_file(tmp_path):

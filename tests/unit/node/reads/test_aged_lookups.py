@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import sys
-from collections.abc import Callable
 from random import Random
 
 import pytest
@@ -12,26 +10,8 @@ from lastgood_server.node.log.commands import CreateSpaceOp, DeleteSpaceOp, KvOp
 from lastgood_server.node.reads.at_time import lookup_key_at_time
 from lastgood_server.node.state import registry
 from lastgood_server.node.tables import keys
+from tests.unit.node.costs import count_lines
 from tests.unit.node.rig import Rig
-
-
-def count_lines(work: Callable[[], object]) -> int:
-    """Returns the number of lines of Python that `work` executes."""
-    line_count = 0
-
-    def trace(frame, event, argument):
-        nonlocal line_count
-        line_count += event == "line"
-        return trace
-
-    previous_trace = sys.gettrace()
-    sys.settrace(trace)
-    try:
-        work()
-    finally:
-        sys.settrace(previous_trace)
-    return line_count
-
 
 SPACE_LOOKUPS = {
     "at a time": lambda rig: lookup_key_at_time(rig.machine.registry, "castle", 1_500 + rig.clock_ahead_ms),

@@ -6,20 +6,24 @@ import pytest
 
 from lastgood.api.operation import Author
 from lastgood_server.node.log.commands import (
+    Audit,
     Authored,
     CreateSpaceOp,
     KvOp,
     KvStep,
     OpenSessionOp,
+    RaiseLevel,
     RollbackOp,
     RollbackSpacesOp,
     SessionRequestId,
     TakeSnapshotsOp,
     Tx,
 )
+from lastgood_server.node.log.levels import AUTHOR_LAST_USE, THIS_BUILD
 from lastgood_server.node.rollback.catch_up import CATCH_UPS_PER_TICK, pending_authors
 from lastgood_server.node.tables import authors
 from lastgood_server.node.tables.authors import AuthorTable
+from tests.compat.replay import Replay
 from tests.unit.node.durable import DurableNode
 from tests.unit.node.rig import Rig
 
@@ -99,6 +103,67 @@ def test_evicted_author_gets_a_new_number(monkeypatch: pytest.MonkeyPatch) -> No
     monkeypatch.setattr(authors, "AUTHORS_MAX", 3)
     book = AuthorTable()
     many = [Author(None, "p", str(number)) for number in range(5)]
-    assert [book.number_of(one) for one in many] == [1, 2, 3, 4, 5]
-    assert book.get(2) is None and book.get(3) == many[2] and book.number_of(many[4]) == 5
-    assert book.number_of(many[0]) == 6 and len(book.numbers) == len(book.table.rows) == 3
+    assert [book.use(one) for one in many] == [1, 2, 3, 4, 5]
+    assert book.get(2) is None and book.get(3) == many[2] and book.use(many[4]) == 5
+    assert book.use(many[0]) == 6 and len(book.numbers) == len(book.table.rows) == 3
+
+
+def visitor(number: int) -> Tx:
+    return Tx("a", [(0, b"v")], ident=Authored(Author(None, "cron", f"10.1.0.{number}")))
+
+
+@pytest.mark.parametrize("level", [AUTHOR_LAST_USE - 1, AUTHOR_LAST_USE])
+def test_flood_of_authors_does_not_evict_one_that_keeps_writing(monkeypatch: pytest.MonkeyPatch, level: int) -> None:
+    monkeypatch.setattr(authors, "AUTHORS_MAX", 200)
+    rig = Rig(level=level)
+    rig.one(CreateSpaceOp("a", ident=Authored(ANN)))
+    for start in range(0, 600, 50):
+        rig.apply(*map(visitor, range(start, start + 50)), Tx("a", [(0, b"x")], ident=Authored(1)))
+    book = rig.machine.registry.authors
+    assert (book.get(1), len(book.numbers)) == (ANN if level == AUTHOR_LAST_USE else None, 200)
+
+
+def test_last_use_is_stored_once_per_hour_and_decides_the_eviction(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(authors, "AUTHORS_MAX", 2)
+    rig = Rig()
+    book = rig.machine.registry.authors
+    rig.apply(CreateSpaceOp("a", ident=Authored(ANN)), Tx("a", [(0, b"x")], ident=Authored(BOB)))
+    for number in (2, 1):
+        rig.now_ms += 3_600_000
+        rig.one(Tx("a", [(0, b"x")], ident=Authored(number)))
+        assert number in book.last_uses.take_changed()
+        rig.now_ms += 60_000
+        rig.one(Tx("a", [(0, b"y")], ident=Authored(number)))
+        assert not book.last_uses.take_changed()
+    rig.one(visitor(1))
+    assert (book.get(1), book.get(2)) == (ANN, None)
+    rig.one(Tx("a", [(0, b"x")], ident=Authored(BOB)))
+    assert book.numbers[BOB] == 4
+
+
+def test_eviction_order_survives_an_upgrade_and_a_restart(tmp_path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(authors, "AUTHORS_MAX", 3)
+    node = DurableNode(str(tmp_path / "n"), [], level=AUTHOR_LAST_USE - 1)
+    node.apply(CreateSpaceOp("a", ident=Authored(ANN)), visitor(1), visitor(2), now_ms=1)
+    node.apply(RaiseLevel(THIS_BUILD), now_ms=1)
+    node.apply(Tx("a", [(0, b"x")], ident=Authored(1)), now_ms=1)
+    for newcomer, retained_numbers in ((3, [1, 3, 4]), (4, [1, 4, 5]), (5, [4, 5, 6])):
+        node.checkpoint()
+        node.close()
+        node = DurableNode(str(tmp_path / "n"), node.log)
+        assert node.replayed == 0
+        node.apply(visitor(newcomer), now_ms=1)
+        assert sorted(node.machine.registry.authors.numbers.values()) == retained_numbers
+
+
+def test_audit_detects_a_different_last_use() -> None:
+    def audit_digest(used_number: int) -> bytes:
+        replay = Replay()
+        replay.apply(RaiseLevel(THIS_BUILD))
+        replay.apply(visitor(1), visitor(2))
+        replay.now_ms += 3_600_000
+        replay.apply(Tx("missing", [], ident=Authored(used_number)))
+        replay.apply(Audit())
+        return next(effect for effect in replay.effects[-1] if isinstance(effect, bytes))
+
+    assert audit_digest(1) == audit_digest(1) != audit_digest(2)

@@ -1,0 +1,56 @@
+"""Retires old fences, so that rollbacks of ever new prefixes do not accumulate in the table of bulk operations.
+
+A *fence* is a bulk operation that raises epochs (node/tables/bulk.py). It refuses the stale handles of the spaces that
+have not caught up with it. Once all of them have, each holds the new epoch itself, and the fence can be pruned.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Final
+
+from lastgood_server.node.state.registry import Registry
+from lastgood_server.node.tables.bulk import BulkEnd
+
+# Apply depends on these: a change needs a new feature level (node/log/levels.py).
+RECENT_FENCES_MAX: Final = 64  # These are not retired, because most of their spaces will catch up or be deleted anyway.
+EXAMINED_PER_RETIRED: Final = 8  # limits the work of an entry when many fences have to stay
+
+
+def retire_old_fences(registry: Registry, fences_max: int, catch_up: Callable[[str], object]) -> Iterator[None]:
+    """Retires up to `fences_max` old fences, yielding after each space. `catch_up` receives a space's name.
+
+    Each costs at most as much as a snapshot that is taken immediately. A fence of more spaces therefore stays until a
+    newer one supersedes it, or until enough of them have been deleted. The snapshots of a release also stay, because
+    its rollback needs them.
+    """
+    book = registry.bulk
+    fences = list(book.fences.values())
+    old_fences = fences[: max(0, len(fences) - RECENT_FENCES_MAX)]
+    if not old_fences:
+        return
+    needed_seqs = book.needed_seqs(registry.level)
+    retired_count = 0
+    start = book.seq * EXAMINED_PER_RETIRED % len(old_fences)  # Successive entries examine all fences in turn.
+    for fence in (old_fences[start:] + old_fences[:start])[: fences_max * EXAMINED_PER_RETIRED]:
+        if retired_count == fences_max:
+            return
+        if isinstance(fence, BulkEnd) and fence.seq not in needed_seqs and _has_few_spaces(registry, fence):
+            yield from _catch_up_spaces(registry, fence, catch_up)
+            book.retire_fence(fence)
+            retired_count += 1
+        yield None
+
+
+def _has_few_spaces(registry: Registry, fence: BulkEnd) -> bool:
+    spaces_max = registry.limits.update_spaces_max
+    return 0 < len(fence.uids) <= spaces_max or registry.count(fence.prefix) <= spaces_max
+
+
+def _catch_up_spaces(registry: Registry, fence: BulkEnd, catch_up: Callable[[str], object]) -> Iterator[None]:
+    """Skips deleted spaces, because a restore gives them a new epoch."""
+    for uid in fence.uids or [registry.spaces.uids[name] for name in registry.names_from("", fence.prefix)]:
+        space = registry.metadata_of(uid)
+        if space is not None and space.gone is None and space.seen < fence.seq and fence.covers(space):
+            catch_up(space.name)
+        yield None
