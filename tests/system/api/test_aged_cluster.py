@@ -1,4 +1,4 @@
-"""On a cluster with days of labels, deploys and rollbacks, no request blocks the event loop or replays needlessly.
+"""On a cluster with days of labels, deploys, rollbacks and deletions, no request blocks or replays needlessly.
 
 Every operation of the API contract needs an entry in CASES or EXEMPTIONS. tests/system/counting_node.py defines the
 steps and replays that are counted.
@@ -22,7 +22,7 @@ import pytest
 
 import lastgood
 from lastgood.api import OPERATIONS
-from lastgood_server.chaos.aging import age, create_idle_rooms
+from lastgood_server.chaos.aging import age, close_matches, create_idle_rooms, finish_jobs, rewind_matches
 from tests.system import counting_node
 from tests.system.contract_client import ROUTER, Reply, b64, send
 from tests.waiting import until
@@ -35,6 +35,9 @@ HOURS: Final = 80
 LABEL: Final = f"@hour-{HOURS - 20}"
 PLAYED_ROOMS: Final = 3  # `room-0000` and the next ones are saved every hour
 MATCHES_PER_HOUR: Final = 3  # are created and deleted
+CLOSED_MATCHES: Final = 1_500
+REWOUND_MATCHES: Final = 200
+DELETED_KEYS: Final = 30_000
 GROUP_SIZE: Final = 10
 STEPS_MAX: Final = 60_000  # in one iteration of the event loop; about 30 ms
 CONSECUTIVE_REPLAYS_MAX: Final = 3  # in one iteration, in which apply may continue an entry more than once
@@ -95,6 +98,8 @@ FAST_CASES: Final = {
     "snapshot of a few rooms": Case("POST snapshots", {"prefix": "{group}", "label": "few"}, GROUP_SIZE, 201),
     "snapshot of all rooms": Case("POST snapshots", {"prefix": "room-", "label": "all"}, status=201),
     "update of a few rooms": Case("POST updates", UPDATE | {"prefix": "{group}"}, GROUP_SIZE, 201),
+    "idle rooms": Case("GET spaces?prefix=room-10&limit=1000"),
+    "keys among deleted ones": Case("GET keys?prefix=jobs/", setup=(Case("PUT kv/jobs/open", b"1"),)),
     "changed": Case("GET changes?prefix=room-00&since={then}"),
     "rollback": Case(f"POST {ROOM}/rollback", {"to": LABEL}, replays=1),
     "rollback by program": Case(
@@ -104,6 +109,7 @@ FAST_CASES: Final = {
 }
 SLOW_CASES: Final = {
     "changed in all rooms": Case("GET changes?prefix=room-&since=2020-01-01T00:00:00Z"),
+    "changed in closed matches": Case("GET changes?prefix=closed-1&since=2020-01-01T00:00:00Z"),
     "dry run": Case(f"POST {ROOM}/rollback", {"to": LABEL, "dry_run": True}, replays=1),
     "rollback of all rooms to a time": Case("POST rollbacks", {"prefix": "room-", "at": "{now}"}, setup=DAMAGE),
     "rollback of all rooms by program": Case(
@@ -230,6 +236,9 @@ def label_time(running) -> str:
                 await asyncio.gather(*map(store.delete, matches))
 
             await create_idle_rooms(store, "room-")
+            await close_matches(store, "closed-", CLOSED_MATCHES)
+            await rewind_matches(store, "rewound-", REWOUND_MATCHES)
+            await finish_jobs(store, "jobs/", DELETED_KEYS)
             await age(store, "room-", HOURS, play)
 
     asyncio.run(age_cluster())
