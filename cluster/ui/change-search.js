@@ -25,9 +25,9 @@ function beforeFirstChange(authors, name) {
   return times.length > 0 && times.every(Boolean) ? instantBefore(times.sort()[0]) : null;
 }
 
-const AuthorRow = ({ author, onExamine, onRollBack }) => html`<tr>
+const AuthorRow = ({ author, bound, onExamine, onRollBack }) => html`<tr>
   <th scope="row">${author.program ?? "unknown"} ${author.by && html`<span class="dim">${author.by}</span>`}</th>
-  <td class="number">${pluralize(author.count, "change")}</td>
+  <td class="number">${authorName(author) && bound}${pluralize(author.count, "change")}</td>
   <td class="half" data-label="first"><time>${author.first ? formatExactTime(author.first, clock.now()) : "?"}</time></td>
   <td class="half" data-label="last"><time>${author.last ? formatExactTime(author.last, clock.now()) : "?"}</time></td>
   <td class="grow"><${SpaceName} summary=${author.example} /> <${FieldChanges} ...${author.example} /></td>
@@ -49,6 +49,9 @@ function SearchResults({ since, until, prefix, onExamine, children }) {
   if (!value || problem) return html`<${Loading} value=${value} problem=${problem} />`;
   const { authors, spaces, changed, seen, deleted } = value;
   const incomplete = Object.entries(value.incomplete ?? {});
+  const attributedCount = authors.filter(authorName).reduce((sum, { count }) => sum + count, 0);
+  const bound = value.approximate ? "about " : (incomplete.length > 0 || value.notice) && "at least ";
+  const authorBound = bound || (attributedCount < value.count && "at least ");
   const closeDialog = () => {
     setRollbackAuthor(null);
     reload();
@@ -58,13 +61,14 @@ function SearchResults({ since, until, prefix, onExamine, children }) {
       <p class="trouble" key=${space}>The result for ${space} is incomplete: ${reason}</p>`)}
     ${incomplete.length > SPACES_SHOWN && html`
       <p class="trouble">The result is also incomplete for at least ${pluralize(incomplete.length - SPACES_SHOWN, "more space")}.</p>`}
-    <p><b>${pluralize(value.count, "change")}</b> in ${formatCount(changed)} of ${pluralize(seen, "space")}
+    ${value.notice && html`<p class="trouble">${value.notice}</p>`}
+    <p><b>${bound}${pluralize(value.count, "change")}</b> in ${formatCount(changed)} of ${pluralize(seen, "space")}
       ${deleted > 0 && `, ${formatCount(deleted)} of them deleted`}${" "}
       ${changed > 0 && html`<${WriteButton} kind="main" onClick=${() => setRollbackAuthor("")}>Roll back …<//>`}</p>
     ${changed > 0 && html`
       <div class="wide"><table class="changed">
         <thead><tr><th>By</th><th class="number">Changes</th><th>First</th><th>Last</th><th>For example</th><th></th></tr></thead>
-        <tbody>${authors.map((author) => html`<${AuthorRow} key=${`${author.program} ${author.by}`} author=${author}
+        <tbody>${authors.map((author) => html`<${AuthorRow} key=${`${author.program} ${author.by}`} author=${author} bound=${authorBound}
           onExamine=${onExamine} onRollBack=${setRollbackAuthor} />`)}</tbody>
       </table></div>
       ${children}

@@ -95,6 +95,8 @@ async def list_changes(fleet: Fleet, request: requests.GetChanges) -> Changes:
         deleted=sum(report.deleted for report in reports),
         other_authors=other_authors[:ROWS_MAX] or UNSET,
         incomplete=dict(gaps[:ROWS_MAX]) or UNSET,
+        approximate=sorted(name for report in reports for name in report.approximate or ())[:ROWS_MAX] or UNSET,
+        notice=" ".join(dict.fromkeys(report.notice for report in reports if report.notice)) or UNSET,
         deleted_by_unknown=sum(report.deleted_by_unknown or 0 for report in reports) or UNSET,
     )
 

@@ -21,6 +21,7 @@ class Caveats:
     other_period: set[str] = field(default_factory=set)  # already repaired under this name, for another period
     unknown_predecessors: set[str] = field(default_factory=set)  # deleted spaces of that name may have expired
     across_migration: set[str] = field(default_factory=set)  # their states differ in migration count
+    may_miss_deletions: bool = False  # deleted spaces may have been removed permanently, including their names
 
     def record_if_across_migration(self, name: str, *states: SavedState | None) -> None:
         """Records whether the states that a change combines have been through different numbers of migration steps."""
@@ -46,12 +47,15 @@ class Caveats:
             ),
             (
                 self.unknown_predecessors - skipped,
-                f"deleted spaces are retained for only {DELETED_RETENTION.days} days, so earlier spaces with the name "
-                "of {} may be missing from the script's input",
+                f"deleted spaces are retained for at most {DELETED_RETENTION.days} days, so earlier spaces with the "
+                "name of {} may be missing from the script's input",
             ),
             (self.across_migration - skipped, f"this change crosses a migration in {{}}: {CROSSING_ADVICE}"),
         )
-        return [text.format(_format_names(names)) for names, text in templates if names]
+        warnings = [text.format(_format_names(names)) for names, text in templates if names]
+        if self.may_miss_deletions:
+            warnings.append("spaces deleted since --since may no longer be kept, in which case they are not reported")
+        return warnings
 
 
 def _format_names(names: set[str]) -> str:

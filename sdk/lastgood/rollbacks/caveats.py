@@ -8,7 +8,7 @@ from typing import Final
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from lastgood.answers import Overwritten, SpacesRolledBack
+from lastgood.answers import ChangedBy, Overwritten, SpacesRolledBack
 from lastgood.shortened_names import SHORTENED_NAMES_WARNING
 from lastgood.states.migration_count import ROLLBACK_WARNING
 
@@ -30,7 +30,7 @@ def unknown_undos(result: SpacesRolledBack) -> dict[str, str]:
     return {space: moment for space, _, moment in entries if moment}
 
 
-def has_unattributed_changes(authors: Iterable[Overwritten], change_count: int) -> bool:
+def has_unattributed_changes(authors: Iterable[Overwritten | ChangedBy], change_count: int) -> bool:
     """Returns whether some of the changes have no known author, which makes each count by author a lower bound."""
     return sum(author.count for author in authors if author.by or author.program) < change_count
 
