@@ -108,6 +108,30 @@ def test_syntax_error_reports_its_location(text: str, told: str) -> None:
 
 
 @pytest.mark.parametrize(
+    ("word", "code"),
+    [
+        ("\u201copen\u201d", "201C"),
+        ("\u201eopen\u201c", "201E"),
+        ("\u2018open\u2019", "2018"),
+        ("\u22125", "2212"),
+        ("\u20135", "2013"),
+        ("open\u200b", "200B"),
+        ("\ufeffopen", "FEFF"),
+    ],
+)
+def test_word_that_an_editor_has_altered_must_be_quoted(word, code):
+    for condition in (f"status != {word}", f"{word} != 1"):
+        with pytest.raises(ConditionError, match=f"U.{code}.*straight quotes"):
+            parse(condition)
+    assert parse(f'"{word}" == "{word}"').judge({word: word}) == {(): True}
+
+
+@pytest.mark.parametrize("word", ["d\u2019Arc", "1990\u20131999", "\xc5sa"])
+def test_typographic_character_within_a_word_needs_no_quotes(word):
+    assert parse(f"name\xa0==\xa0{word}\xa0").judge({"name": word}) == {(): True}
+
+
+@pytest.mark.parametrize(
     "text", ["p/*/hp != most", "p/*/hp > p/*/most", "p/ann/hp = limit", "fw != wanted", "fw != p/bob/fw"]
 )
 def test_comparison_with_a_field_name_is_rejected(text: str) -> None:
