@@ -15,6 +15,8 @@ from typing import Final
 
 import click
 
+from lastgood.names import is_label, is_simple_name, is_space_name
+
 _TYPO_SIMILARITY_MIN: Final = 0.75
 
 # In any group, a word that is not a command stands for the command in its row. Plurals are listed one by one, because
@@ -112,7 +114,7 @@ _SUGGESTIONS: Final[dict[str, tuple[str, ...]]] = {
     "cluster up, cluster start, cluster create": ("up --detach",),
     "stop, shutdown, cluster down, cluster stop": ("down",),
     "partition": ("chaos partition {NODE}", "chaos run partition-leader"),
-    "chaos": ("chaos run {SCENARIO}", "chaos list"),
+    "chaos": ("chaos list", "chaos run SCENARIO"),
 }
 _SUGGESTIONS_BY_WORDS: Final = {
     tuple(guess.split()): commands for guesses, commands in _SUGGESTIONS.items() for guess in guesses.split(", ")
@@ -273,6 +275,8 @@ def _suggest_commands(context: click.Context, arguments: Sequence[str]) -> list[
         *group_words, last_word = words[:length]
         for spelling in _spellings(last_word.lower()):
             if templates := _SUGGESTIONS_BY_WORDS.get((*group_words, spelling)):
+                if templates == ("down",) and words[length:]:  # `stop n1` does not mean all nodes
+                    return []
                 return [_fill_placeholders(template, words[length:]) for template in templates]
         if length == len(context.command_path.split()) - 1:
             break  # the suggestions for a group do not apply to a command that exists in it
@@ -288,8 +292,13 @@ def _fill_placeholders(template: str, words: Sequence[str]) -> str:
         if word is None:
             return name
         looks_like_file = "/" in word or word.endswith((".json", ".jsonl"))
-        is_misfit = (name == "SPACE" and looks_like_file) or (name == "FOLDER" and not looks_like_file)
-        return name if is_misfit else shlex.quote(word)
+        fits_by_placeholder = {
+            "SPACE": is_space_name(word) and not looks_like_file,
+            "FOLDER": looks_like_file,
+            "LABEL": is_label(word),
+            "ID": is_simple_name(word),
+        }
+        return shlex.quote(word) if fits_by_placeholder.get(name.strip("[]"), True) else name
 
     return re.sub(r"\{(.+?)\}", fill, template)
 
@@ -340,6 +349,8 @@ def _advise_on_option(context: click.Context, typed_option: str, arguments: Sequ
     known_options = [option for parameter in parameters for option in parameter.opts if option.startswith("-")]
     usages = next((usages for options, usages in _OPTION_SUGGESTIONS.items() if typed_option in options.split()), ())
     to_is_moment = any("--to" in parameter.opts and parameter.type.name == "moment" for parameter in parameters)
+    if typed_option in ("--tail", "--last") and context.info_name == "wal":  # its --limit selects the oldest records
+        usages = ()
     for usage in usages:
         option = usage.split()[0]
         if option in known_options and (option != "--to" or to_is_moment):  # elsewhere, it is a cluster or an index

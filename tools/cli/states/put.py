@@ -59,9 +59,13 @@ def _explain_invalid_source(space: str, source: str, error: Exception) -> str:
     if source.lstrip().startswith(("{", "[", '"')):
         return f"{shown_source} is not valid JSON: {error}"
     problem = f"{shown_source} is neither JSON nor an existing file."
-    if source.startswith("@"):  # as in curl and Consul
+    if source.startswith("@") and os.path.isfile(source[1:]):  # as in curl and Consul
         return f"{problem} {format_suggestions([f'put {space} {shell_quote(source[1:])}'])}"
-    if "/" in source or source.endswith(".json"):
+    if "=" in source or ":" in source:  # probably an assignment to one field
+        return f"{problem} put replaces the whole state. {format_suggestions([f'state edit {space}'])}"
+    if "/" in source or source.startswith("@") or source.endswith(".json"):
         return problem
-    commands = [f"put {space} {shell_quote(json.dumps(source))}", f"kv put {space} {shell_quote(source)}"]
-    return f"{problem} {format_suggestions(commands)}"
+    # No put of this text is suggested, because it would replace all fields of an existing state.
+    return (
+        f"{problem} A JSON string needs double quotes. {format_suggestions([f'kv put {space} {shell_quote(source)}'])}"
+    )

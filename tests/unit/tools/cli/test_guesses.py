@@ -12,7 +12,7 @@ from click.shell_completion import ShellComplete
 from click.testing import CliRunner, _NamedTextIOWrapper
 
 from lastgood_server.node.log.levels import RELEASE
-from lastgood_server.tools.cli.guesses import _SUGGESTIONS
+from lastgood_server.tools.cli.guesses import _SUGGESTIONS, _SUGGESTIONS_BY_WORDS
 from lastgood_server.tools.cli.main import cli
 
 # Each guess is followed by the command that it is equivalent to.
@@ -232,3 +232,28 @@ def test_help_command_shows_the_help_of_a_command():
     assert invoke("help snapshots ls").stdout == invoke("snapshot list --help").stdout
     assert invoke("help delete -- cave").stdout == invoke("delete --help").stdout
     assert invoke("help nonsense").exit_code == 2
+
+
+PLACEHOLDER_VALUES = {"SCENARIO": "partition-leader", "FILE": __file__, "FILE.json": __file__, "FILE.jsonl": __file__}
+
+
+@pytest.mark.parametrize("words", ["", "status", "cave good", "cave@good gold=5", "'two words' 'two words'", "a/b 1"])
+def test_every_suggestion_parses_whatever_words_follow_the_guess(invocations, words):
+    for guess in _SUGGESTIONS_BY_WORDS:
+        _, _, suggestions = invoke(f"{' '.join(guess)} {words}").stderr.partition("Did you mean:")
+        for command_line in re.findall(r"^  lastgood (.*?)(?: > .*)?$", suggestions, re.MULTILINE):
+            arguments = [PLACEHOLDER_VALUES.get(word, word.strip("[]")) for word in shlex.split(command_line)]
+            result = invoke(shlex.join(arguments))
+            assert result.exit_code == 0, (guess, command_line, result.stderr)
+
+
+@pytest.mark.parametrize(("guess", "harmful_hint"), [("wal cave --tail 5", "--limit N"), ("stop n1", "lastgood down")])
+def test_guess_gets_no_hint_that_does_something_else(invocations, guess, harmful_hint):
+    result = invoke(guess)
+    assert result.exit_code == 2 and harmful_hint not in result.stderr
+
+
+@pytest.mark.parametrize("source", ["gold=5", "gold:5", "players/ann=5", "gold", "@missing.json"])
+def test_invalid_argument_of_put_suggests_no_other_put(source):
+    result = invoke(f"put cave {source} --endpoints 127.0.0.1:1")
+    assert result.exit_code == 2 and "lastgood put cave" not in result.stderr
