@@ -17,11 +17,16 @@ pytestmark = pytest.mark.cluster
 
 @contextmanager
 def following(user, *words):
-    """Yields a function that returns the next entries."""
+    """Yields a function that returns the next entries. It also has the `process`."""
     accept_ctrl_c = partial(signal.signal, signal.SIGINT, signal.SIG_DFL)  # A test run in the background ignores it.
     with user.start("log", *words, "--follow", "--json", preexec_fn=accept_ctrl_c) as process:
+
+        def next_entries(count):
+            return [json.loads(process.stdout.readline()) for _ in range(count)]
+
+        next_entries.process = process
         try:
-            yield lambda count: [json.loads(process.stdout.readline()) for _ in range(count)]
+            yield next_entries
             process.send_signal(signal.SIGINT)
             assert (process.stdout.read(), process.wait()) == (b"", 0)
         finally:
@@ -60,6 +65,41 @@ def test_follow_prints_the_last_saves_of_a_deleted_space_and_continues_with_its_
                 store.delete("hall")
                 store.put("hall", {"gold": gold + 2})
                 assert values_of(field(3)) == [gold, gold + 1, gold + 2]
+
+
+def test_follow_repeats_nothing_after_an_earlier_space_is_restored(running, tmp_path):
+    with lastgood.sync.connect(running.endpoints) as store:
+        store.put("cave", {"gold": 1})
+        store.put("cave", {"gold": 2})
+        first_uid = store.space("cave").uid
+        with following(User(running, tmp_path), "cave", "gold", "--limit", "1") as field:
+            assert values_of(field(1)) == [2]
+            store.delete("cave")
+            store.put("cave", {"gold": 50})
+            assert values_of(field(1)) == [50]
+            store.delete("cave")
+            store.restore_space("cave", uid=first_uid).change(lambda state: state.update(gold=3))
+            assert values_of(field(1)) == [3]
+
+
+@pytest.mark.parametrize("ending", ["deleted", "replaced", "restored"])
+def test_follow_prints_a_space_that_lived_between_two_polls(running, tmp_path, ending):
+    name = f"tent-{ending}"
+    with lastgood.sync.connect(running.endpoints) as store:
+        store.put(name, {"gold": 0})
+        first_uid = store.space(name).uid
+        with following(User(running, tmp_path), name, "gold", "--limit", "1") as field:
+            assert values_of(field(1)) == [0]
+            field.process.send_signal(signal.SIGSTOP)
+            for gold in (1, 2, 3):
+                store.delete(name)
+                store.put(name, {"gold": gold})
+            if ending != "replaced":
+                store.delete(name)
+            if ending == "restored":
+                store.restore_space(name, uid=first_uid)
+            field.process.send_signal(signal.SIGCONT)
+            assert values_of(field(3)) == [1, 2, 3]
 
 
 def test_follow_refuses_a_missing_space_and_a_moment(running, tmp_path):

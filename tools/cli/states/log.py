@@ -7,7 +7,7 @@ import re
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from typing import Final
+from typing import Final, TypeVar
 
 import click
 import msgspec
@@ -15,6 +15,7 @@ import msgspec
 import lastgood
 from lastgood.answers import FieldChange, FieldLog, FieldValue, SpaceVersion
 from lastgood.connection.calls import LISTING_LIMIT_MAX, none_if_not_found
+from lastgood.deleting.retention import list_deleted
 from lastgood.memento import exact
 from lastgood.names import to_json_pointer
 from lastgood.requests import LogState
@@ -34,10 +35,13 @@ from lastgood_server.tools.cli.output import (
 from lastgood_server.tools.cli.states.state import change_text, moment_hint, short_json
 
 LOGGED_FIELDS_MAX: Final = 20  # for each save
+POSITIONS_MAX: Final = 10_000
 _EMPTY: Final = FieldValue(0, None)  # a space before its first save
 _SDK_TX_ID: Final = re.compile("[0-9a-f]{16}-[0-9]+")  # the ID that the SDK generates for a save
 _DEFAULT_TX_ID: Final = re.compile("[0-9]+-[0-9]+")  # the ID of a transaction that its program did not name
 _decode_changes: Final = exact.decoder(list[FieldChange])
+
+T = TypeVar("T")
 
 
 @click.command(
@@ -142,7 +146,12 @@ class _Follower:
         self._store = store
         self._name = name
         self._path = to_json_pointer(path)
+        self._uid = 0
+        self._epoch = 0
+        self._newest_uid = 0  # A space with a greater uid is new, and any other has been restored.
+        self._is_deleted = False
         self._printed_lvc = 0
+        self._positions: dict[int, int] = {}  # the last printed version of each earlier space of this name, by uid
         self._previous: FieldValue | None = _EMPTY  # the entry with which the next one is compared, if it is known
 
     async def run(self, recent_count: int) -> None:
@@ -156,22 +165,69 @@ class _Follower:
             self._previous = entries[recent_count] if len(entries) > recent_count else None
         self._print(entries[:recent_count])
         self._printed_lvc = info.lvc
-        uid = info.uid
-        is_deleted = False
-        async for version in handle.watch():
-            if not is_deleted and (version.state == "deleted" or version.uid != uid):
-                await _retry_while_unavailable(partial(self._print_last_changes, uid))
-                print_to_stderr(f"{self._name} was deleted; waiting for a space of that name")
-            if is_deleted and version.state != "deleted" and version.uid == uid:
-                print_to_stderr(f"{self._name} was restored")
-            is_deleted = version.state == "deleted"
-            if is_deleted:
-                continue
-            if version.uid != uid:
-                uid = version.uid
-                self._printed_lvc = 0
-                self._previous = _EMPTY
-            await _retry_while_unavailable(partial(self._print_up_to, version))
+        self._uid = self._newest_uid = info.uid
+        self._epoch = info.epoch
+        index = None
+        while True:
+            # `watch` would not report a space that is created and deleted while the name already counts as deleted.
+            response = await _retry_while_unavailable(partial(self._store.watched, self._name, index=index))
+            index = response.index
+            for version in response.spaces or ():
+                await _retry_while_unavailable(partial(self._follow, version))
+
+    async def _follow(self, version: SpaceVersion) -> None:
+        exists = version.state != "deleted"
+        is_replaced = not exists or version.uid != self._uid
+        missed_uids = []
+        if is_replaced or version.epoch != self._epoch:  # A space that is deleted and restored gets a new epoch.
+            missed_uids = await self._find_missed_spaces(version.uid if exists else None)
+        if is_replaced or missed_uids:
+            await self._finish_deleted_space()
+        for missed_uid in missed_uids:
+            self._switch_to(missed_uid)
+            await self._finish_deleted_space()
+        if not exists:
+            return
+        self._epoch = version.epoch
+        if version.uid <= self._newest_uid and self._is_deleted:
+            print_to_stderr(f"{self._name} was restored")
+            if version.uid != self._uid and version.uid not in self._positions:
+                print_to_stderr("it is an earlier space of that name; only its latest version is shown")
+                self._positions[version.uid] = max(0, version.lvc - 1)
+        self._switch_to(version.uid)
+        await self._print_up_to(version)
+
+    def _switch_to(self, uid: int) -> None:
+        """Continues with a space of the followed name. If it was followed before, it resumes where it stopped."""
+        self._is_deleted = False
+        if uid == self._uid:
+            return
+        self._positions[self._uid] = self._printed_lvc
+        self._printed_lvc = self._positions.pop(uid, 0)
+        if len(self._positions) > POSITIONS_MAX:
+            del self._positions[next(iter(self._positions))]
+        self._previous = None if self._printed_lvc else _EMPTY
+        self._uid = uid
+        self._newest_uid = max(self._newest_uid, uid)
+
+    async def _finish_deleted_space(self) -> None:
+        if not self._is_deleted:
+            await self._print_last_changes(self._uid)
+            print_to_stderr(f"{self._name} was deleted; waiting for a space of that name")
+            self._is_deleted = True
+
+    async def _find_missed_spaces(self, current_uid: int | None) -> list[int]:
+        """Returns the spaces of this name that were created and deleted since the last known one, oldest first."""
+        cluster = await self._store.home(self._name)
+        uids = set()
+        async for deleted in list_deleted(cluster, self._name):  # the most recently deleted first
+            if deleted.uid == self._uid:
+                break
+            # A successor of the current space is found again when the deletion of that space is reported.
+            is_successor = current_uid is not None and self._newest_uid < current_uid <= deleted.uid
+            if deleted.name == self._name and deleted.uid > self._newest_uid and not is_successor:
+                uids.add(deleted.uid)
+        return sorted(uids)
 
     async def _print_up_to(self, version: SpaceVersion) -> None:
         if version.lvc <= self._printed_lvc:
@@ -231,7 +287,7 @@ class _Follower:
             self._printed_lvc = entry.lvc
 
 
-async def _retry_while_unavailable(step: Callable[[], Awaitable[None]]) -> None:
+async def _retry_while_unavailable(step: Callable[[], Awaitable[T]]) -> T:
     while True:
         try:
             return await step()
