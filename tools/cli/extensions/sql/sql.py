@@ -18,6 +18,7 @@ import lastgood.sqlite
 from lastgood.process.blocking import blocking
 from lastgood.space import SyncSpace
 from lastgood.store import SyncStore
+from lastgood_server.cluster.telemetry.logs import format_error_for_user
 from lastgood_server.tools.cli.argument_types import SPACE_AT
 from lastgood_server.tools.cli.client import Client, Failure, client_options, to_failure
 from lastgood_server.tools.cli.extensions.sql.sqldiff import (
@@ -93,7 +94,7 @@ def sql(
                 db.close(True)
     except ScriptFailed as error:
         raise _statement_failure(error, is_script=not queries, local=client.local) from None
-    except (lastgood.LastgoodError, apsw.Error) as error:
+    except (lastgood.LastgoodError, apsw.Error, MemoryError) as error:
         raise _to_failure(error, client.local) from None
 
 
@@ -157,7 +158,9 @@ def _to_failure(error: BaseException, local: bool) -> Failure:
     """Converts an error into the command's `Failure`. Prefers the cluster's error if that was the cause."""
     cause = error.__cause__ if isinstance(error.__cause__, lastgood.LastgoodError) else error
     return (
-        to_failure(cause, local=local) if isinstance(cause, lastgood.LastgoodError) else Failure(str(cause), code="sql")
+        to_failure(cause, local=local)
+        if isinstance(cause, lastgood.LastgoodError)
+        else Failure(format_error_for_user(cause), code="sql")
     )
 
 
