@@ -13,16 +13,14 @@ const Example = ({ space, lvc, before, after }) => html`
 const shellQuote = (text) => `'${text.replaceAll("'", "'\\''")}'`;
 
 /** The same command that `lastgood changed --fields` suggests. */
-function RepairSuggestion({ comparison: { by, before, last, deleted, unusual }, prefix }) {
-  const [{ path }] = unusual;
-  const stepFields = path === path.trim() && path !== "*" && !path.includes(",") && path;
+function RepairSuggestion({ comparison: { by, before, last, deleted }, prefix }) {
   const name = `fix-${before.slice(0, 19).replace(/[-:]/g, "").replace("T", "-")}`;
   const options = [`--prefix ${shellQuote(prefix)}`, `--since ${before}`, last && `--until ${last}`,
-    deleted === 0 && "--ignore-deleted", "--exact-steps", stepFields && `--step-fields ${shellQuote(stepFields)}`,
-    "--run 'python3 fix.py'", "--dry-run"];
+    deleted === 0 && "--ignore-deleted", "--exact-steps", "--run 'python3 fix.py'", "--dry-run"];
   return html`<p>A repair keeps all valid changes. Write <code>fix.py</code> as <code>lastgood repair --help</code>${" "}
-      describes${stepFields && html`, add to <code>--step-fields</code> any other fields that it reads from the steps`}, and preview it:</p>
+      describes, and preview it:</p>
     <p><${Command} parts=${[`lastgood repair ${name}`, ...options.filter(Boolean)]} /></p>
+    <p class="dim">For more speed, list all fields that it reads from the steps in <code>--step-fields</code>.</p>
     ${deleted > 0 && html`<p class="dim"><code>--ignore-deleted</code> is omitted, because ${by} may have deleted${" "}
       ${pluralize(deleted, "space")} by mistake. The repair lists deleted spaces. Restore them, or add the option if they${" "}
       were closed normally.</p>`}`;

@@ -49,6 +49,7 @@ class Repaired(Struct, frozen=True):
     examples: The first 20 changed spaces, with fields that differ.
     warnings: Problems that did not stop the run, such as different responses to the same input.
     thinned: Names of the spaces whose steps are incomplete, because their history has been thinned.
+    compared: With `step_fields`, the number of spaces that were also checked with whole steps. Otherwise None.
 
     >>> saved = await room.save({"gold": 170})
     >>> report = await store.repair("tenfold", lambda case: {"gold": 17}, names=[room], since="1h ago")
@@ -65,3 +66,4 @@ class Repaired(Struct, frozen=True):
     examples: list[RepairedSpace]
     warnings: list[str] = []
     thinned: list[str] = []
+    compared: int | None = None

@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import zlib
 from collections.abc import AsyncIterator
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from typing import Annotated, Final, NamedTuple, TypeAlias
 
@@ -20,11 +21,12 @@ from msgspec.structs import replace
 
 from lastgood.api.events import NAMED
 from lastgood.connection.calls import none_if_not_found
-from lastgood.errors import Conflict, NotFound, StaleEpoch, TooLarge
+from lastgood.errors import Conflict, NotFound, OutsideWindow, StaleEpoch, TooLarge
 from lastgood.memento.frame import Memento, memento_size
 from lastgood.names import is_simple_name
 from lastgood.repair.outcome import RepairFailed
 from lastgood.repair.protocols import RepairClient, RepairHandle
+from lastgood.repair.saved import SavedState
 from lastgood.requests import PutSpace
 
 SPACE_PREFIX: Final = "repair."
@@ -135,6 +137,15 @@ def unpack_states(states: bytes) -> tuple[bytes, bytes]:
     mementos = zlib.decompress(states)
     old_size = memento_size(mementos)
     return mementos[:old_size], mementos[old_size:]
+
+
+async def describe_save(space: RepairHandle, lvc: int, period: str) -> Repaired:
+    """Returns the line for a repair that created version `lvc`, but whose run did not record it."""
+    states = b""
+    with suppress(OutsideWindow):
+        old, new = [SavedState(await space.read(at_lvc=state_lvc)).memento for state_lvc in (lvc - 1, lvc)]
+        states = pack_states(old, new)
+    return Repaired(space.name, space.uid, lvc, states, period)
 
 
 class _LineLocation(NamedTuple):

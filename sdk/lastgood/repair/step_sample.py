@@ -30,6 +30,11 @@ class StepSample:
         self._uncompared_names: list[str] = []
         self._takes_all = False
 
+    @property
+    def compared_count(self) -> int | None:
+        """The number of spaces that were compared, or None if the steps are whole."""
+        return self._counts.total() if self.fields else None
+
     def observe(self, state_json: msgspec.Raw) -> None:
         """Records which of the selected paths the state of a step has."""
         if self.unseen_paths:

@@ -133,7 +133,8 @@ async def test_command_checks_its_options_and_repairs(store, whole, tmp_path):
     command = [*scene.words, "--run", COUNTING, "--step-fields"]
     assert "requires --exact-steps" in user.run(*command, "gold", code=2)
     assert "empty path" in user.run(*command, "gold,", "--exact-steps", code=2)
-    await asyncio.to_thread(user.run, *command, "gold", "--step-fields", "hp,request", "--exact-steps")
+    output = await asyncio.to_thread(user.run, *command, "gold", "--step-fields", "hp,request", "--exact-steps")
+    assert "with whole steps in 2 of 2 spaces" in output
     assert await scene.gold() == [90, 90]
 
 

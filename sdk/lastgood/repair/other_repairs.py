@@ -1,0 +1,136 @@
+"""Detects that a repair with another name has already changed a space for the same period.
+
+That happens when an incident is divided among several commands after a trial run. Two bugs can also share a period, so
+a space is skipped only if the other repair made the same change. Any other overlap causes a warning.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import sys
+from contextlib import suppress
+from datetime import datetime
+from typing import Any, Final
+
+from lastgood.answers import FieldChange, SpaceInfo
+from lastgood.errors import Forbidden, NotFound, OutsideWindow
+from lastgood.memento import exact
+from lastgood.memento.frame import Memento
+from lastgood.repair import record
+from lastgood.repair.outcome import Leave, RepairFailed
+from lastgood.repair.protocols import RepairClient, RepairHandle
+from lastgood.repair.reverted import check_not_reverted
+from lastgood.repair.saved import SavedState
+from lastgood.repair.versions import find_transaction
+from lastgood.states.differences import diff_fields
+from lastgood.states.fields import ABSENT
+
+NAMES_SHOWN_MAX: Final = 3
+
+
+class OtherRepairs:
+    """Compares the changes that one repair plans with the records of all others."""
+
+    def __init__(self, store: RepairClient, own_name: str) -> None:
+        self._store = store
+        self._own_name = own_name
+        self._records: dict[str, record.RepairRecord] | None = None  # by name; read when the first change is planned
+        self._lock = asyncio.Lock()
+        self._overlaps: dict[str, set[str]] = {}  # the spaces that need a warning, by the name of the other repair
+
+    async def check(self, space: RepairHandle, info: SpaceInfo, period: str, old: SavedState, new: Memento) -> None:
+        """Raises Leave if another repair has made the change from `old` to `new`, and that change still holds."""
+        for name, other_record in (await self._load_records(period)).items():
+            try:
+                entry = await _find_entry(name, other_record, space, info)
+                if entry is None or entry.period != period:
+                    continue
+                is_repeated = _is_same_change(entry, old, SavedState(bytes(new)))
+                if is_repeated:
+                    await check_not_reverted(space, info, entry)
+            except (Leave, OutsideWindow):  # it may have been reverted, or its outcome is unknown
+                is_repeated = False
+            if is_repeated:
+                raise Leave(f"the repair {name!r} has already made the same change for this period")
+            self._overlaps.setdefault(name, set()).add(space.name)
+
+    def warnings(self) -> list[str]:
+        return [_describe_overlap(name, sorted(spaces)) for name, spaces in sorted(self._overlaps.items())]
+
+    async def _load_records(self, period: str) -> dict[str, record.RepairRecord]:
+        async with self._lock:
+            if self._records is None:
+                records = {}
+                with suppress(Forbidden):  # a token may be limited to its own record
+                    async for info in self._store.spaces(record.SPACE_PREFIX):
+                        name = info.name.removeprefix(record.SPACE_PREFIX)
+                        if name != self._own_name and not _predates(info, period):
+                            with suppress(RepairFailed, NotFound):  # it is not a record, or has just been deleted
+                                other_record = record.RepairRecord(self._store, name)
+                                await other_record.load()
+                                records[name] = other_record
+                self._records = records
+            return self._records
+
+
+def _predates(info: SpaceInfo, period: str) -> bool:
+    """Returns whether a record was last written before the period began. Old records can be numerous and large."""
+    since, _, _ = period.partition("/")
+    with suppress(ValueError, TypeError):  # the period begins at a label or a version, or the node reports no time
+        return isinstance(info.changed, str) and datetime.fromisoformat(info.changed) < datetime.fromisoformat(since)
+    return False
+
+
+async def _find_entry(
+    name: str, other_record: record.RepairRecord, space: RepairHandle, info: SpaceInfo
+) -> record.Repaired | None:
+    """Returns another repair's change of a space, unless it was undone. Its run may have ended before recording it."""
+    announcement = other_record.announcements.get(space.name)
+    if announcement is not None and announcement.uid == info.uid:
+        lvc = await find_transaction(space, announcement.tx_id, announcement.lvc, info.lvc)
+        if lvc is not None:
+            is_undo = announcement.tx_id != f"repair:{name}"
+            return None if is_undo else await record.describe_save(space, lvc, announcement.period)
+    if space.name not in other_record.repaired:
+        return None
+    entry = await other_record.read_repair_entry(space.name)
+    return entry if entry.uid == info.uid else None
+
+
+def _is_same_change(entry: record.Repaired, old: SavedState, new: SavedState) -> bool:
+    if not entry.states:
+        return False
+    recorded_changes = _changes_by_path(*map(SavedState, record.unpack_states(entry.states)))
+    planned_changes = _changes_by_path(old, new)
+    return recorded_changes.keys() == planned_changes.keys() and all(
+        _is_same_difference(change, planned_changes[path]) for path, change in recorded_changes.items()
+    )
+
+
+def _changes_by_path(old: SavedState, new: SavedState) -> dict[str, FieldChange]:
+    changes, _ = diff_fields(old.json_value, new.json_value, sys.maxsize - 1)
+    return {change.item_path or change.path: change for change in changes}
+
+
+def _is_same_difference(first: FieldChange, second: FieldChange) -> bool:
+    """Numbers must change by the same amount, and other values in the same way."""
+    encoded_values = (first.before, first.after, second.before, second.after)
+    values: list[Any] = [ABSENT if value is ABSENT else exact.decode(value) for value in encoded_values]
+    first_before, first_after, second_before, second_after = values
+    if all(type(value) is int for value in values):
+        return bool(first_after - first_before == second_after - second_before)
+    if all(type(value) in exact.NUMBER_TYPES for value in values):
+        with suppress(OverflowError):
+            return math.isclose(float(first_after) - float(first_before), float(second_after) - float(second_before))
+    return bool(first_before == second_before and first_after == second_after)
+
+
+def _describe_overlap(name: str, spaces: list[str]) -> str:
+    names = ", ".join(spaces[:NAMES_SHOWN_MAX])
+    if len(spaces) > NAMES_SHOWN_MAX:
+        names += f" and {len(spaces) - NAMES_SHOWN_MAX:,} more"
+    return (
+        f"the repair {name!r} has already changed {names} for this period, but differently, or the change may have "
+        "been lost; make sure that the same damage is not repaired twice"
+    )

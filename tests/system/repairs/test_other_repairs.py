@@ -1,0 +1,90 @@
+"""Repairs with different names do not repair the same damage twice."""
+
+import asyncio
+
+import pytest
+
+import lastgood
+from lastgood.repair import record
+from tests.system.repair_scene import COUNTING, Scene, less
+from tests.system.users import User
+
+pytestmark = pytest.mark.cluster
+
+
+@pytest.fixture
+async def scene(running):
+    async with lastgood.connect(running.endpoints) as store:
+        yield await Scene(store).begin(2)
+
+
+def run_trial(scene, function=less):
+    """Repairs only the first room."""
+    options = scene.how | {"prefix": scene.names[0]}
+    return scene.store.repair(f"{scene.name}.trial", function, **options)
+
+
+@pytest.mark.parametrize("dry_run", [False, True])
+async def test_space_with_the_same_change_is_skipped(scene, dry_run):
+    await run_trial(scene)
+    await scene.earn(scene.rooms[0], 5)
+    report = await scene.repair(dry_run=dry_run)
+    assert (report.changed, list(report.left), report.warnings) == (scene.names[1:], scene.names[:1], [])
+    assert f"{scene.name}.trial" in report.left[scene.names[0]]
+    assert await scene.gold() == [15, 100 if dry_run else 10]
+
+
+async def test_save_that_an_interrupted_run_did_not_record_counts(scene, monkeypatch):
+    add = record.RepairRecord.add
+
+    async def fail_after_the_save(self, line):
+        if isinstance(line, record.Repaired):
+            raise lastgood.Unavailable("the run was killed")
+        await add(self, line)
+
+    with monkeypatch.context() as patch, pytest.raises(lastgood.Unavailable):
+        patch.setattr(record.RepairRecord, "add", fail_after_the_save)
+        await run_trial(scene)
+    assert list((await scene.repair()).left) == scene.names[:1]
+    assert await scene.gold() == [10, 10]
+
+
+@pytest.mark.parametrize("is_undone", [True, False], ids=["undone", "rolled back"])
+async def test_change_that_no_longer_holds_is_made_again(scene, is_undone):
+    await run_trial(scene)
+    if is_undone:
+        await scene.store.undo_repair(f"{scene.name}.trial")
+    else:
+        await scene.rooms[0].rollback(lvc=2)
+    report = await scene.repair(rolled_back_too=True)
+    assert (report.left, await scene.gold()) == ({}, [10, 10])
+    assert not (is_undone and report.warnings)
+
+
+async def test_same_change_for_another_period_is_made(scene):
+    await run_trial(scene)
+    report = await scene.repair(since=scene.how["since"], until=await scene.moment(), function=deduct_90)
+    assert (report.left, report.warnings, await scene.gold()) == ({}, [], [-80, 10])
+
+
+def deduct_90(case):
+    return case["now"] | {"gold": case["now"]["gold"] - 90}
+
+
+async def test_different_change_warns_before_the_first_save(scene, caplog):
+    await run_trial(scene, lambda case: case["now"] | {"gold": 99})
+    (warning,) = (await scene.repair(dry_run=True)).warnings
+    assert f"'{scene.name}.trial' has already changed {scene.names[0]} " in warning
+    logged_by_phase = {}
+    report = await scene.repair(progress=lambda phase, *_: logged_by_phase.setdefault(phase, caplog.messages))
+    assert (logged_by_phase["saved"], report.warnings, await scene.gold()) == ([warning], [warning], [9, 10])
+
+
+async def test_command_exits_1_for_a_repeated_change_and_prints_a_warning_once(scene, running, tmp_path):
+    user = User(running, tmp_path)
+    await run_trial(scene)
+    words = [*scene.words, "--steps", "--run", COUNTING]
+    assert (await asyncio.to_thread(user.run, *words)).count("has already changed") == 1
+    words[1] += ".again"
+    assert "has already made the same change" in await asyncio.to_thread(user.run, *words, code=1)
+    assert await scene.gold() == [0, 90]
