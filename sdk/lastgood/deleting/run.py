@@ -68,7 +68,14 @@ class SpacesDeleted(Struct, frozen=True, kw_only=True):
 class BulkDeletion:
     """One call of `Store.delete_many`. After an error, `result_so_far` describes what is known to be deleted."""
 
-    def __init__(self, store: Cluster, criteria: Criteria, progress: DeletionProgress | None) -> None:
+    def __init__(
+        self,
+        store: Cluster,
+        criteria: Criteria,
+        progress: DeletionProgress | None,
+        on_deleted: Callable[[str], None] | None = None,
+    ) -> None:
+        self._on_deleted = on_deleted
         self._store = store
         self._criteria = criteria
         self._progress = progress
@@ -168,6 +175,8 @@ class BulkDeletion:
             selection.skipped[UPDATING] += 1
         else:
             self._deleted[selection.cluster].append(candidate)
+            if self._on_deleted is not None:
+                self._on_deleted(candidate.name)
             self._advance("deleted", 1)
 
     def _advance(self, phase: str, space_count: int) -> None:

@@ -6,6 +6,8 @@ import asyncio
 import logging
 import shlex
 import signal
+import subprocess
+import sys
 from contextlib import ExitStack
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
@@ -263,6 +265,48 @@ def test_interrupted_command_reports_its_deletions_and_can_be_repeated(store, us
     assert len(user.json("delete", "--prefix", prefix)["deleted"]) == remaining_count > 0
     user.run(*restore_command(done.stderr))
     assert len(remaining(store, prefix)) == 3 * DELETES_IN_FLIGHT
+
+
+SIGNALLED_COMMAND = """
+import os, sys
+from lastgood_server.tools.cli import main
+from lastgood_server.tools.cli.states import delete_many
+signal_number = int(sys.argv.pop(1))
+def send_signal_twice(_printer, phase, done, _total):
+    if (phase, done) == ("deleted", 1):
+        for _ in range(2):
+            os.kill(os.getpid(), signal_number)
+delete_many._ProgressPrinter.__call__ = send_signal_twice
+main.main()
+"""
+
+
+@pytest.mark.parametrize(
+    ("signal_number", "is_ignored"),
+    [(signal.SIGTERM, False), (signal.SIGHUP, False), (signal.SIGHUP, True), (signal.SIGKILL, False)],
+)
+def test_stopped_command_logs_its_deletions_and_ends_by_the_signal(
+    running, store, user, prefix, signal_number, is_ignored
+):
+    def set_up_signals():
+        signal.signal(signal.SIGINT, signal.SIG_IGN)  # as in a background job
+        signal.signal(signal.SIGHUP, signal.SIG_IGN if is_ignored else signal.SIG_DFL)
+
+    space_count = 4 * DELETES_IN_FLIGHT
+    fill(store, prefix, range(space_count))
+    words = [str(signal_number.value), "delete", "--prefix", prefix, "--endpoints", running.endpoints[0]]
+    done = subprocess.run(
+        [sys.executable, "-c", SIGNALLED_COMMAND, *words], capture_output=True, text=True, preexec_fn=set_up_signals
+    )
+    assert done.returncode == (0 if is_ignored else -signal_number), done.stderr
+    if signal_number == signal.SIGKILL:
+        assert done.stdout.startswith(f"deleted {prefix}")
+        return
+    remaining_count = len(remaining(store, prefix))
+    assert (remaining_count == 0) == is_ignored
+    assert len(done.stdout.splitlines()) == space_count - remaining_count
+    user.run(*restore_command(done.stderr))
+    assert len(remaining(store, prefix)) == space_count
 
 
 @pytest.mark.parametrize(("limit", "value"), [("SPACES", 4), ("BYTES", 4 * PAGE_BYTES)])

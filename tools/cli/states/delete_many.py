@@ -43,17 +43,32 @@ class _ProgressPrinter:
             click.echo(f"{done:,}{'' if total is None else f' of {total:,}'} spaces {phase} …", err=True)
 
 
+class _NameLog:
+    """Writes each deleted name to a pipe immediately, so that a job's log is correct even if the job is killed."""
+
+    def __init__(self, out: Output) -> None:
+        self._out = out
+        self.error: OSError | None = None
+
+    def __call__(self, name: str) -> None:
+        try:
+            self._out.say(f"deleted {name}")
+        except OSError as error:  # A reader such as `head` must not stop the deletion halfway.
+            self.error = error
+
+
 def delete_by_prefix(client: Client, criteria: selection.Criteria, *, dry_run: bool, force: bool) -> None:
     """Deletes the selected spaces. If it fails or is interrupted, it still reports what it has deleted."""
     deletion: BulkDeletion | None = None
+    name_log = _NameLog(client.out)
 
     async def run(store: lastgood.Store) -> SpacesDeleted:
         nonlocal deletion
-        deletion = BulkDeletion(store, criteria, _ProgressPrinter())
+        deletion = BulkDeletion(store, criteria, _ProgressPrinter(), None if client.out.terminal else name_log)
         return await (deletion.preview() if dry_run else deletion.run(force=force))
 
     try:
-        result = client.run(run, status_message="selecting spaces")
+        result = client.run(run, status_message="selecting spaces", reports_interruption=True)
     except (Failure, KeyboardInterrupt) as error:
         if deletion is None or (partial_result := deletion.result_so_far()).since is None:
             raise
@@ -64,12 +79,15 @@ def delete_by_prefix(client: Client, criteria: selection.Criteria, *, dry_run: b
         document = stop.document | {"deleted": partial_result.deleted, "since": partial_result.since}
         raise Failure(text, exit_code=stop.exit_code, lines=True, **document) from None
     client.out.document(result, lambda: _print_result(client, criteria.prefix, result))
+    if name_log.error is not None:
+        raise name_log.error
 
 
 def _print_result(client: Client, prefix: str, result: SpacesDeleted) -> None:
     out = client.out
     verb = "would delete" if result.dry_run else "deleted"
-    _print_names(out, verb, result.deleted)
+    if out.terminal or result.dry_run:  # otherwise `_NameLog` has printed them
+        _print_names(out, verb, result.deleted)
     is_incomplete = not result.dry_run and result.restorable is None
     amount = f"{'at least ' if is_incomplete else ''}{len(result.deleted):,} of {format_count(result.seen, 'space')}"
     out.remark(f"{verb} {amount} ({size_text(result.stored_bytes)})")

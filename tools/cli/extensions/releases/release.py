@@ -102,7 +102,9 @@ def release(
         return update, await store.routes.get(service)
 
     try:
-        update, route = client.run(run_release, status_message=f"releasing {version}; Ctrl-C rolls it back")
+        update, route = client.run(
+            run_release, status_message=f"releasing {version}; Ctrl-C rolls it back", reports_interruption=True
+        )
     except KeyboardInterrupt:
         raise Failure(f"interrupted: {service} and its spaces roll back to before {version}") from None
     cohorts = () if route.rules is None else route.rules.cohorts

@@ -1,0 +1,49 @@
+"""Lets a command report its partial work when a supervisor stops it or its terminal closes, as it does after Ctrl-C."""
+
+from __future__ import annotations
+
+import asyncio
+import atexit
+import signal
+import threading
+from collections.abc import Awaitable
+from typing import Final, TypeVar
+
+STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGHUP)
+
+T = TypeVar("T")
+
+
+async def cancel_on_stop_signal(work: Awaitable[T]) -> T:
+    """Awaits `work`, and cancels it after SIGTERM or SIGHUP. It then raises KeyboardInterrupt, like Ctrl-C.
+
+    The process ends by that signal once the command has finished. A signal that the process ignores, as under
+    `nohup`, stays ignored.
+    """
+    loop = asyncio.get_running_loop()
+    task = asyncio.current_task()
+    if task is None or threading.current_thread() is not threading.main_thread():
+        return await work
+    was_stopped = False
+
+    def stop(signal_number: int) -> None:
+        nonlocal was_stopped
+        if not was_stopped:  # `timeout` sends its signal twice
+            was_stopped = True
+            atexit.register(_end_by_signal, signal_number)
+            task.cancel()
+
+    for signal_number in STOP_SIGNALS:
+        if signal.getsignal(signal_number) is signal.SIG_DFL:
+            loop.add_signal_handler(signal_number, stop, signal_number)  # Closing the loop removes it.
+    try:
+        return await work
+    except asyncio.CancelledError:
+        if was_stopped:
+            raise KeyboardInterrupt from None
+        raise
+
+
+def _end_by_signal(signal_number: int) -> None:
+    signal.signal(signal_number, signal.SIG_DFL)
+    signal.raise_signal(signal_number)
