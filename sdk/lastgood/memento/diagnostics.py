@@ -221,7 +221,8 @@ def _describe_difference(saved: Any, loaded: Any) -> str | None:
     if type(saved) in (int, float) and type(loaded) in (int, float):
         is_equal = saved == loaded or (saved != saved and loaded != loaded)
         return None if is_equal else f"{saved!r} comes back as {loaded!r}"
-    if type(loaded) is not (list if type(saved) is AwaitedListing else type(saved)):
+    expected_type: Any = list if type(saved) is AwaitedListing else type(saved)
+    if type(loaded) is not expected_type:
         return f"{_type_phrase(saved)} comes back as {_type_phrase(loaded)}"
     if isinstance(saved, dict):
         return None if saved.keys() == loaded.keys() else "other keys come back"
