@@ -16,6 +16,7 @@ from lastgood_server.tools.cli.output import size_text
 # UTF-16 doubles the size of ASCII text. The node checks the exact size after the conversion to UTF-8.
 STATE_FILE_BYTES_MAX: Final = 2 * TX_BYTES_MAX + len(codecs.BOM_UTF16)
 NAMES_FILE_BYTES_MAX: Final = 256 << 20
+NAMES_FIRST_READ_BYTES: Final = 1 << 20  # each further read quadruples the total
 ANSWER_CHARS_MAX: Final = 1_000
 
 
@@ -33,6 +34,33 @@ def read_state(file: IO[bytes], name: str) -> bytes:
     if len(content) > STATE_FILE_BYTES_MAX:
         raise _too_large(name, TX_BYTES_MAX)
     return decode_text(content).encode()
+
+
+def read_space_names(file: IO[bytes], count_max: int = sys.maxsize) -> list[str]:
+    """Reads a `--names` file. Raises Failure as soon as it has more than `count_max` names, or is too large.
+
+    Accepts UTF-8 with or without a byte-order mark, and UTF-16 as Windows programs write it.
+    """
+    content = bytearray()
+    bytes_max = NAMES_FIRST_READ_BYTES
+    while True:
+        content += file.read(bytes_max + 1 - len(content))
+        if len(content) > NAMES_FILE_BYTES_MAX:
+            raise _too_large("--names", NAMES_FILE_BYTES_MAX)
+        is_utf16 = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+        names = content.decode("utf-16" if is_utf16 else "utf-8-sig", "replace").split()
+        is_complete = len(content) <= bytes_max
+        # The end of a part may be half of a character, which looks like one more name.
+        if len(names) > (count_max if is_complete else count_max + 1):
+            raise Failure(
+                f"--names has more than {count_max:,} names, which is the limit; nothing was changed", code="too_large"
+            )
+        if is_complete:
+            break
+        bytes_max = min(4 * bytes_max, NAMES_FILE_BYTES_MAX)
+    if not names:
+        raise click.UsageError("--names: the file contains no space names")
+    return names
 
 
 def _too_large(name: str, bytes_max: int) -> Failure:

@@ -13,7 +13,7 @@ import apsw
 import pytest
 
 from lastgood_server.tools.cli import inputs
-from lastgood_server.tools.cli.extensions.sql import sqlscript
+from lastgood_server.tools.cli.extensions.sql import sql, sqlscript
 from lastgood_server.tools.cli.nodes import diagnose
 from tests.unit.tools.cli.conftest import Run
 
@@ -78,3 +78,23 @@ def test_diagnosis_reports_endless_files(run: Run, tmp_path: Path, monkeypatch: 
     run("diagnose", tmp_path / "report.json", "--log", "/dev/zero", "--config", "/dev/zero")
     report = (tmp_path / "report.json").read_text()
     assert "the log did not end within 4.0 MiB" in report and '"problem": "ValueError"' in report
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+def test_names_are_counted_before_the_whole_file_is_read(encoding, monkeypatch):
+    monkeypatch.setattr(inputs, "NAMES_FIRST_READ_BYTES", 16)
+    names = [f"room-{number}" for number in range(1_000)]
+    file = io.BytesIO("\r\n".join(names).encode(encoding))
+    assert inputs.read_space_names(file, len(names)) == names
+    for count_max in (len(names) - 1, 10):
+        file.seek(0)
+        with pytest.raises(inputs.Failure, match=f"more than {count_max} names"):
+            inputs.read_space_names(file, count_max)
+    assert file.tell() < 1_000
+
+
+def test_sql_names_a_lack_of_memory():
+    failed_script = sqlscript.ScriptFailed(line=0, committed_line=0)
+    failed_script.__cause__ = MemoryError()
+    failure = sql._statement_failure(failed_script, is_script=True, local=False)
+    assert failure.message == "not enough memory; nothing was changed"
