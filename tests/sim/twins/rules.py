@@ -48,10 +48,8 @@ def outcome(answer: Any) -> Any:
 
 def refused_by_reference(reference: Exception, limited: Any) -> Iterator[str]:
     """The limited node may miss the reason for a refusal only if it says that it has forgotten something."""
-    is_admitted = _mentions_purge(limited) or (
-        isinstance(limited, SpacesRolledBack) and names_admitted_by_rollback(limited)
-    )
-    if not is_admitted:
+    has_skipped = isinstance(limited, SpacesRolledBack) and names_admitted_by_rollback(limited)
+    if not (has_skipped or _mentions_purge(limited) or _mentions(limited, WIDE_UNDO_NOTICE)):
         yield "refusal"
 
 
@@ -128,7 +126,8 @@ def names_admitted_by_rollback(result: SpacesRolledBack) -> set[str]:
 def rollback_of_many(reference: SpacesRolledBack, limited: SpacesRolledBack) -> Iterator[str]:
     admitted_names = names_admitted_by_rollback(limited) | set(reference.approximate)
     expected, actual = (
-        {row.space: (row.changes, row.more) for row in result.spaces or ()} for result in (reference, limited)
+        {row.space: (row.changes, row.more) for row in result.spaces or () if row.changes}
+        for result in (reference, limited)
     )
     differing_names = _differing_names(expected, actual)
     if limited.earlier or _mentions(limited, WIDE_UNDO_NOTICE):

@@ -7,7 +7,7 @@ import pytest
 from lastgood.rollbacks.totals import sum_results
 from lastgood_server.cluster.service.rollback.purge_risk import FULL_DISK, UNKNOWN_DISKS
 from lastgood_server.node.log import commands as ops
-from lastgood_server.node.log.levels import UNDOABLE_DELETIONS
+from lastgood_server.node.log.levels import LEVEL, UNDOABLE_DELETIONS
 from lastgood_server.node.rollback import many_spaces
 from lastgood_server.node.state import registry
 from lastgood_server.node.tables import bulk
@@ -156,3 +156,14 @@ async def test_preview_of_an_undo_says_that_it_deletes_a_restored_space_with_its
     leader.one(ops.Tx("match-0", [(0, memoryview(b"played on"))]))
     preview = await leader.ask(prefix=None, to=result.undo, dry_run=True)
     assert preview.advice.endswith("delete 1 space, including any changes since the rollback.")
+
+
+@pytest.mark.parametrize("leader", [LEVEL], indirect=True)
+async def test_undo_that_restored_a_space_of_a_selective_rollback_can_be_undone(leader):
+    leader.one(ops.Tx("match-0", [(0, memoryview(b"bad"))]))
+    rollback = await leader.ask(prefix="match-", to="@good", names=["match-0"])
+    leader.one(ops.DeleteSpaceOp("match-0"))
+    undo = await leader.ask(prefix=None, to=rollback.undo)
+    assert (undo.restored, leader.bytes_of("match-0")[:3]) == (1, b"bad")
+
+    assert (await leader.ask(prefix=None, to=undo.undo)).deleted == ["match-0"]
