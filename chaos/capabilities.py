@@ -36,6 +36,7 @@ CAPABILITIES: Final = {
     "shim": "failing and slow syncs, skewed wall clocks (a preloaded library)",
     "freeze": "processes frozen by their control group",
     "cpu": "processes limited to 10% of a CPU",
+    "memory": "processes with a memory limit",
 }
 PROBE_DISK_BYTES: Final = 16 << 20
 

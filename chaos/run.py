@@ -174,12 +174,13 @@ def _create_cluster(
             yield cluster, fabric, None
         return
     set_up_namespaces()
-    machines = Machines(root, nodes=nodes, seed=seed, missing=report.missing)
+    machines = scenario.machines_class(root, nodes=nodes, seed=seed, missing=report.missing)
     try:
         with machines.fabric as namespace_fabric:
             namespace_fabric.start()
             cluster = create(
-                settings={**settings, "insecure": True},
+                settings=settings if scenario.own_clients else {**settings, "insecure": True},
+                secure=scenario.own_clients,
                 peers_of=namespace_fabric.peers_of,
                 host_of=namespace_fabric.host_of,
                 launch=machines.launch,

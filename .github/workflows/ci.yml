@@ -95,6 +95,7 @@ jobs:
           - install
           - root
           - scenarios
+          - cloud
           - containers
           - no-tools
           - unprivileged

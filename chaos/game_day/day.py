@@ -26,6 +26,7 @@ from lastgood_server.chaos.clients.http_client import SingleAttemptClient
 from lastgood_server.chaos.drill import FaultDrill, NobodyLeads
 from lastgood_server.chaos.game_day import rules
 from lastgood_server.chaos.game_day.backups import BackupRunner
+from lastgood_server.chaos.game_day.cloud import Cloud
 from lastgood_server.chaos.game_day.final_checks import FinalChecks
 from lastgood_server.chaos.game_day.healthy_deploy import TIMING
 from lastgood_server.chaos.game_day.history_checks import HistoryChecks
@@ -91,6 +92,7 @@ class GameDay:
         self._history_checks = HistoryChecks(drill, operator, record, traffic)
         self._backups = BackupRunner(drill, operator, record)
         self._checks = FinalChecks(plan, drill, record, traffic, http)
+        self._cloud = Cloud(drill) if plan.is_in_cloud else None
         self._completed_events: Counter[str] = Counter()
         self._maintenance_lock = asyncio.Lock()  # held while a node may be isolated or no member
         self._deploy_lock = asyncio.Lock()
@@ -102,6 +104,8 @@ class GameDay:
         await self._traffic.prepare(has_tournament=self._plan.has_deploys)
         try:
             await self._age_cluster()
+            if self._cloud is not None:
+                await self._cloud.slow_down()
             async with self._traffic.connections, asyncio.TaskGroup() as group:
                 group.create_task(self._traffic.run(self._plan.slowdown))
                 await self._history_checks.use_snapshots()
@@ -110,6 +114,8 @@ class GameDay:
                 await self._run_fault("forced recovery", self._incidents.force_recovery)
                 self._traffic.is_stopping = True
             drill.say("clients stopped; checking the result")
+            if self._cloud is not None:
+                await self._cloud.end_conditions()
             await self._checks.read_final_states()
             await self._backups.restore_retained()
             await self._incidents.wait_for_history()
@@ -122,6 +128,8 @@ class GameDay:
             drill.fail(str(failure))
         else:
             self._checks.report_findings(self._completed_events, rounds)
+        if self._cloud is not None:
+            self._cloud.check_logs()
 
     async def _age_cluster(self) -> None:
         """Gives every room the pending bulk operations of several days, before the game begins."""
@@ -160,6 +168,8 @@ class GameDay:
             "repeated kills": incidents.kill_repeatedly,
             "full disk": incidents.fill_disk,
         }
+        if self._cloud is not None:
+            faults["distant client"] = self._cloud.run_distant_client
         planned_faults = [partial(self._run_fault, name, faults[name]) for name in self._plan.faults]
         # Each list of events is paired with the fraction of the round by which all of them are due.
         sequences: list[tuple[Sequence[Event], float]] = [(planned_faults, 0.9)]

@@ -22,7 +22,7 @@ from lastgood_server.chaos.game_day.healthy_deploy import deploy_during_node_los
 from lastgood_server.chaos.game_day.operator import EventFailed, Operator
 from lastgood_server.chaos.game_day.record import GameRecord
 from lastgood_server.chaos.game_day.traffic import RETRYING_ROOM
-from lastgood_server.chaos.network.proxied import SharedFabric
+from lastgood_server.chaos.network.links import SharedAddresses
 from lastgood_server.cluster.config import load_config
 from lastgood_server.node.archive.worker import CHANGES_FILE
 from lastgood_server.tools.local import NODES_MAX
@@ -59,7 +59,7 @@ class Incidents:
         self._operator = operator
         self._update_endpoints = update_endpoints
         self._cluster = drill.cluster
-        self._fabric = cast("SharedFabric", drill.fabric)  # the proxies between the nodes
+        self._fabric = cast("SharedAddresses", drill.fabric)
         self._process_lock = asyncio.Lock()
 
     async def kill(self, *, all_nodes: bool) -> None:

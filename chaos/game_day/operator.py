@@ -12,7 +12,7 @@ from subprocess import DEVNULL, PIPE, STDOUT
 from typing import Final, cast
 
 from lastgood_server.chaos.drill import FaultDrill
-from lastgood_server.chaos.network.proxied import SharedFabric
+from lastgood_server.chaos.network.links import SharedAddresses
 from lastgood_server.tools.local import LocalCluster
 
 COMMAND_S_MAX: Final = 900.0  # only detects a hang; a rollback takes minutes on an overloaded machine
@@ -33,7 +33,7 @@ class Operator:
     @property
     def urls(self) -> dict[str, str]:
         """The addresses for clients, by node ID. They are not advertised, so the SDK cannot move to the leader."""
-        return cast("SharedFabric", self._drill.fabric).published_urls(self._drill.cluster.nodes)
+        return cast("SharedAddresses", self._drill.fabric).published_urls(self._drill.cluster.nodes)
 
     async def attempt(
         self, *arguments: str, token_file: Path | None = None, cluster: LocalCluster | None = None

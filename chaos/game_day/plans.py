@@ -1,4 +1,4 @@
-"""The two extents of the game day: all events, or only the faults that endanger the history."""
+"""The extents of the game day: all events, or only the faults that endanger the history, optionally in a cloud."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ class Plan(NamedTuple):
     backups_min: int
     slowdown: int  # multiplies the pauses of the clients
     sample_divisor: int  # divides the number of samples that a check requires
+    is_in_cloud: bool = False  # requires `CloudMachines`
 
 
 COMPLETE_PLAN: Final = Plan(
@@ -37,3 +38,4 @@ HISTORY_PLAN: Final = Plan(
     slowdown=5,
     sample_divisor=5,
 )
+CLOUD_PLAN: Final = HISTORY_PLAN._replace(faults=(*HISTORY_PLAN.faults, "distant client"), is_in_cloud=True)

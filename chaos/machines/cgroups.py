@@ -1,12 +1,15 @@
-"""Freezes processes or limits their CPU time with control groups. Supports cgroup v1, v2 and hybrid systems."""
+"""Freezes processes, or limits their CPU time or memory, with control groups. Supports v1, v2 and hybrid systems."""
 
 from __future__ import annotations
 
+import re
 import subprocess
 import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Final
+
+from lastgood_server.cluster.telemetry.memory_usage import control_groups
 
 ROOT: Final = Path("/sys/fs/cgroup")
 PERIOD_US: Final = 100_000
@@ -74,6 +77,27 @@ class ControlGroups:
             if group.name == f"{node_id}-cpu":
                 self._move_processes_to_root(group)
 
+    def limit_memory(self, node_id: str, limit_bytes: int) -> Path:
+        """Returns a group with this limit. A process must enter it before it allocates the memory."""
+        if (ROOT / "memory").is_dir():
+            # As a child of this process's group, it remains within any limit of the whole run.
+            parent = next(group.directory for group in control_groups() if group.directory.is_dir())
+            group = self._ensure_group(parent, f"{node_id}-memory")
+            (group / "memory.limit_in_bytes").write_text(str(limit_bytes))
+        else:
+            root = self._require_v2_root()
+            (root / "cgroup.subtree_control").write_text("+memory")
+            (self._ensure_group(root, "") / "cgroup.subtree_control").write_text("+memory")
+            group = self._ensure_group(root, f"{node_id}-memory")
+            (group / "memory.max").write_text(str(limit_bytes))
+        return group
+
+    def oom_kill_count(self) -> int:
+        """Returns how many processes the kernel has killed at the limits of `limit_memory`."""
+        file_name = "memory.oom_control" if (ROOT / "memory").is_dir() else "memory.events"
+        paths = [group / file_name for group in self._created_groups if group.name.endswith("-memory")]
+        return sum(int(count) for path in paths for count in re.findall(r"oom_kill (\d+)", path.read_text()))
+
     def close(self) -> None:
         """Thaws all processes, moves them to the root group, and removes the groups."""
         for group in reversed(self._created_groups):
@@ -128,14 +152,15 @@ class ControlGroups:
 
 
 def probe(name: str) -> dict[str, str]:
-    """Tries the capabilities `freeze` and `cpu` on a child process. Maps each to its error, or to "" if it works."""
-    reasons = {"freeze": "", "cpu": ""}
+    """Tries the capabilities `freeze`, `cpu` and `memory`. Maps each to its error, or to "" if it works."""
+    reasons = {"freeze": "", "cpu": "", "memory": ""}
     child = subprocess.Popen(["sleep", "60"])
     groups = ControlGroups(name)
     try:
         probes: dict[str, Callable[[], object]] = {
             "freeze": lambda: groups.freeze("probe", child.pid),
             "cpu": lambda: groups.limit_cpu("probe", child.pid, 0.1),
+            "memory": lambda: groups.limit_memory("probe", 1 << 30),
         }
         for capability, attempt in probes.items():
             try:

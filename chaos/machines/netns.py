@@ -142,7 +142,9 @@ class NamespaceFabric(BaseFabric):
         duplicate: float = 0,
         reorder: float = 0,
         listeners: Iterable[str] = LISTENERS,
+        keeps_order: bool = False,
     ) -> None:
+        """With `keeps_order`, jitter lets no packet overtake another, as on a single path through real routers."""
         if self._switch is None:
             raise FabricError("no TAP devices here: links can be cut, but neither slowed nor made lossy")
         rule = {
@@ -152,6 +154,7 @@ class NamespaceFabric(BaseFabric):
             "loss": loss,
             "duplicate": duplicate,
             "reorder": reorder,
+            "keeps_order": keeps_order,
         }
         if any(rule.values()):
             self._shaping_rules[src, dst] = rule

@@ -16,6 +16,7 @@ import os
 import shutil
 from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
+from typing import ClassVar
 
 from lastgood_server.chaos.machines.cgroups import ControlGroups
 from lastgood_server.chaos.machines.disks import DISK_BYTES, NodeDisk
@@ -31,10 +32,12 @@ class Machines:
     `missing` names the unavailable capabilities. Requesting an unavailable disk or shim raises NamespaceError.
     """
 
+    fabric_class: ClassVar[type[NamespaceFabric]] = NamespaceFabric
+
     def __init__(
         self, directory: Path, *, nodes: int, seed: int, missing: Collection[str] = (), disk_bytes: int = DISK_BYTES
     ) -> None:
-        self.fabric = NamespaceFabric(nodes, seed=seed, switch="switch" not in missing)
+        self.fabric = self.fabric_class(nodes, seed=seed, switch="switch" not in missing)
         self._directory = directory
         self._missing = frozenset(missing)
         self._disk_bytes = disk_bytes

@@ -5,6 +5,7 @@
 #include <errno.h>
 #include <fcntl.h>
 #include <limits.h>
+#include <netdb.h>
 #include <stdarg.h>
 #include <stdint.h>
 #include <stdio.h>
@@ -114,6 +115,17 @@ ssize_t pwritev(int fd, const struct iovec *parts, int count, off_t offset) {
 ssize_t pwritev64(int fd, const struct iovec *parts, int count, off64_t offset) {
   REAL(ssize_t, "pwritev64", int, const struct iovec *, int, off64_t);
   return write_fails(fd) ? -1 : real(fd, parts, count, offset);
+}
+
+// Resolves ADDRESS.slow.test to ADDRESS, as slowly as libc does if the first of two name servers is down.
+int getaddrinfo(const char *name, const char *service, const struct addrinfo *hints, struct addrinfo **out) {
+  REAL(int, "getaddrinfo", const char *, const char *, const struct addrinfo *, struct addrinfo **);
+  const char *domain = name ? strstr(name, ".slow.test") : NULL;
+  if (!domain || (hints && hints->ai_flags & AI_NUMERICHOST)) return real(name, service, hints, out);
+  char address[64];
+  snprintf(address, sizeof address, "%.*s", (int)(domain - name), name);
+  sleep(5);
+  return real(address, service, hints, out);
 }
 
 static int64_t skewed(int64_t true_ns) {

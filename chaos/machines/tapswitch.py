@@ -4,9 +4,10 @@
 
 It creates the devices t-n1, t-n2 and so on, reads one JSON request per line from stdin, and responds on stdout.
 
-A request is {"rules": [[src, dst, {"delay_ms", "jitter_ms", "loss", "duplicate", "reorder", "rate", "cut"}], …]} or
-{"owners": [[MAC address, node], …]}. A rule replaces the link's previous rule completely. The random numbers are
-seeded, but a run is not reproducible, because packet timing varies. The switch replaces netem, which many kernels lack.
+A request is {"rules": [[src, dst, rule], …]} or {"owners": [[MAC address, node], …]}. A rule has the keys "delay_ms",
+"jitter_ms", "keeps_order", "loss", "duplicate", "reorder", "rate" and "cut", and replaces the link's previous rule
+completely. The random numbers are seeded, but a run is not reproducible, because packet timing varies. The switch
+replaces netem, which many kernels lack.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ import os
 import random
 import struct
 import sys
+from collections import defaultdict, deque
 from typing import Any, Final
 
 TUNSETIFF: Final = 0x400454CA
@@ -49,6 +51,7 @@ class Switch:
         self._node_by_mac: dict[bytes, str] = {}
         self._rules: dict[tuple[str, str], dict[str, float]] = {}
         self._busy_until: dict[tuple[str, str], float] = {}
+        self._ordered_frames: dict[tuple[str, str], deque[bytes]] = defaultdict(deque)
         self.frame_count = 0
         self.dropped_count = 0
         for name, fd in self._fds.items():
@@ -92,10 +95,16 @@ class Switch:
             delay_s += start - now + len(frame) / rate
         copies = 2 if rng.random() < rule.get("duplicate", 0.0) else 1
         for _ in range(copies):
-            if delay_s > 0:
+            if rule.get("keeps_order"):
+                self._ordered_frames[src, dst].append(frame)
+                self._loop.call_later(max(0.0, delay_s), self._send_oldest, src, dst)
+            elif delay_s > 0:
                 self._loop.call_later(delay_s, self._send, dst, frame)
             else:
                 self._send(dst, frame)
+
+    def _send_oldest(self, src: str, dst: str) -> None:
+        self._send(dst, self._ordered_frames[src, dst].popleft())
 
     def _send(self, dst: str, frame: bytes) -> None:
         try:

@@ -14,7 +14,7 @@ import threading
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Sequence
 from types import TracebackType
-from typing import IO, Any, Self, cast
+from typing import IO, Any, Protocol, Self, cast
 
 from lastgood_server.cluster.config import Peer
 from lastgood_server.tools.local_proxies import LISTENERS as LISTENERS
@@ -23,6 +23,17 @@ from lastgood_server.tools.localfiles import LocalNode
 
 class FabricError(Exception):
     """The fabric rejected a request, or its process has exited."""
+
+
+class SharedAddresses(Protocol):
+    """A fabric in which all nodes dial the same addresses for a member, as `lastgood members add` requires."""
+
+    def peers_of(self, node_id: str, nodes: Sequence[LocalNode]) -> list[Peer]: ...
+
+    def address_of(self, node: LocalNode) -> Peer: ...
+
+    def published_urls(self, nodes: Sequence[LocalNode]) -> dict[str, str]:
+        """Returns URLs for clients by node ID, which no node advertises."""
 
 
 class NetworkProcess:

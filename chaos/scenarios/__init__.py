@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from lastgood_server.chaos.scenarios import machines, nemesis, proxies, transfer
+from lastgood_server.chaos.scenarios import cloud, machines, nemesis, proxies, transfer
 from lastgood_server.chaos.scenarios.base import SMALL_SETTINGS, Scenario
 
 __all__ = ["SCENARIOS", "SMALL_SETTINGS", "Scenario"]
@@ -16,5 +16,6 @@ SCENARIOS: Final[dict[str, Scenario]] = {
         *transfer.SCENARIOS,
         *machines.SCENARIOS,
         *nemesis.SCENARIOS,
+        cloud.SCENARIO,
     )
 }

@@ -8,6 +8,7 @@ from typing import Any
 
 from lastgood_server.chaos.clients.workload import WorkloadShape
 from lastgood_server.chaos.drill import FaultDrill
+from lastgood_server.chaos.machines.setup import Machines
 
 
 @dataclass(frozen=True)
@@ -26,6 +27,7 @@ class Scenario:
     rolling: bool = False  # whether the history is checked in pieces during the run, rather than only at the end
     seconds: float = 20.0  # the default duration
     own_clients: bool = False  # whether it has its own clients and checks, and a cluster with TLS and tokens
+    machines_class: type[Machines] = Machines  # used only if it has `needs`
 
 
 # The writes are large enough that a node needs a snapshot transfer after a few seconds offline.

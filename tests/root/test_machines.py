@@ -14,17 +14,19 @@ from lastgood_server.chaos.scenarios import SCENARIOS
 ROOT = Path(__file__).resolve().parents[2]
 pytestmark = pytest.mark.cluster
 MACHINES = sorted(name for name, scenario in SCENARIOS.items() if scenario.needs is not None and not scenario.rolling)
+MACHINES.remove("cloud")  # it has its own test
+CLOUD_S_MAX = 1700  # only detects a hang
 
 
 @pytest.fixture
 def run(tmp_path, monkeypatch):
     monkeypatch.setenv("TMPDIR", str(tmp_path))
 
-    def scenario(name, seconds, *more, seed=1, nodes=3):
+    def scenario(name, seconds, *more, seed=1, nodes=3, timeout_s=450):
         command = [sys.executable, "-c", "from lastgood_server.chaos.cli import chaos; chaos()", "run", name, "--json"]
         command += ["--seconds", str(seconds), "--seed", str(seed), "--nodes", str(nodes)]
         command += ["--result", str(tmp_path / "result"), *more]
-        done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=450, cwd=ROOT)
+        done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=timeout_s, cwd=ROOT)
         if done.returncode == 5:
             why = json.loads(done.stdout)["skipped"] if done.stdout else done.stderr.strip()
             pytest.skip(f"not possible here: {why}")
@@ -65,6 +67,15 @@ def test_power_cut_of_all_nodes_loses_nothing(run):
 @pytest.mark.parametrize("name", MACHINES)
 def test_every_scenario_passes(name, run):
     holds(*run(name, 15))
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(CLOUD_S_MAX + 60)
+def test_cloud_passes(run):
+    status, broken, document = run("cloud", 20, seed=7, timeout_s=CLOUD_S_MAX)
+    holds(status, broken, document)
+    checks = {row["name"] for row in document["findings"]}
+    assert checks >= {"a distant guard stays open", "a slow upload is sent once", "no leader is deposed"}
 
 
 @pytest.mark.slow
