@@ -23,3 +23,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 )
 def test_slow_client_is_not_taken_for_dead(inside, name):
     inside("tests.root.distant_client", name, "cuts", "switch")
+
+
+def test_long_upload_over_tls_is_sent_once(inside):
+    inside("tests.root.tls_upload", "upload_is_sent_once", "cuts", "switch", "shim", "memory")
