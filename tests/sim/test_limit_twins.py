@@ -20,11 +20,12 @@ from tests.sim.twins.limits import Limits, draw_limits
 from tests.sim.twins.node import TwinNode
 from tests.tiers import slow_after
 
-SEED_COUNT = int(os.environ.get("SEEDS", 300))
+REGRESSION_SEEDS = {332}  # an undo in thinned history overcounts the later changes
+SEEDS = sorted({*range(int(os.environ.get("SEEDS", 300))), *REGRESSION_SEEDS})
 
 
 @pytest.mark.promise(of="history")
-@pytest.mark.parametrize("seed", slow_after(3, range(SEED_COUNT)))
+@pytest.mark.parametrize("seed", slow_after(3, SEEDS))
 def test_node_with_tiny_limits_gives_the_same_answers_or_says_that_they_are_incomplete(seed: int) -> None:
     TwinHistory(seed).run()
 
