@@ -32,6 +32,7 @@ class FakeNode:
         app.router.add_post("/v1/spaces/{space}/tx", self._tx)
         app.router.add_get("/v1/spaces/{space}/data", self._read)
         app.router.add_get("/v1/spaces/{space}/snapshots/{snapshot}/data", self._read)
+        app.router.add_route("*", "/v1/{path:.*}", self._unknown_route)
         self._runner = web.AppRunner(app, shutdown_timeout=0.1)
         await self._runner.setup()
         site = web.TCPSite(self._runner, "127.0.0.1", port)
@@ -87,6 +88,10 @@ class FakeNode:
             return False
         await ws.send_bytes(pack(answers))
         return True
+
+    async def _unknown_route(self, request: web.Request) -> web.Response:
+        refusal = Refuse("not_found", f"there is no route {request.path}")
+        return self._answer(refusal.status, refusal.problem)
 
     async def _tx(self, request: web.Request) -> web.Response:
         body = unpack(await request.read())
