@@ -103,7 +103,7 @@ class Cloud:
                 client.kill()
 
     def check_logs(self) -> None:
-        """Reports what the nodes did to healthy leaders, guards and data. Call it before they are stopped."""
+        """Reports what the nodes did to healthy leaders, guards and data so far."""
         cluster = self._drill.cluster
         runs = [
             (node_id, _parse_log(run))

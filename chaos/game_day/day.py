@@ -115,6 +115,7 @@ class GameDay:
                 self._traffic.is_stopping = True
             drill.say("clients stopped; checking the result")
             if self._cloud is not None:
+                self._cloud.check_logs()
                 await self._cloud.end_conditions()
             await self._checks.read_final_states()
             await self._backups.restore_retained()
@@ -128,8 +129,6 @@ class GameDay:
             drill.fail(str(failure))
         else:
             self._checks.report_findings(self._completed_events, rounds)
-        if self._cloud is not None:
-            self._cloud.check_logs()
 
     async def _age_cluster(self) -> None:
         """Gives every room the pending bulk operations of several days, before the game begins."""
