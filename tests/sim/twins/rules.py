@@ -179,7 +179,7 @@ def states_after_change(before: States, reference: States, limited: States, resu
     if _mentions(result, WIDE_UNDO_NOTICE):
         return
     if isinstance(result, SpacesRolledBack):
-        approximate_names = {name for each in results for name in (before if each.earlier else each.approximate)}
+        approximate_names = {name for each in results for name in (limited if each.earlier else each.approximate)}
         admitted_names = names_admitted_by_rollback(result)
     elif isinstance(result, Repaired):
         admitted_names = names_admitted_by_repair(result)
