@@ -203,7 +203,7 @@ def _self_test(server: ssl.SSLContext, client: ssl.SSLContext, files: TlsFiles) 
             except ssl.SSLWantReadError:
                 continue
             except ssl.SSLCertVerificationError as error:
-                hint = "; `lastgood certs renew` makes a new one" if "expired" in error.verify_message else ""
+                hint = "; `lastgood certs renew DIR` makes a new one" if "expired" in error.verify_message else ""
                 raise TlsError(f"tls_cert {files.cert} by tls_ca {files.ca}: {error.verify_message}{hint}") from None
             except ssl.SSLError as error:
                 raise TlsError(f"tls_cert {files.cert}: {error.reason}") from None

@@ -82,7 +82,7 @@ _SUGGESTIONS: Final[dict[str, tuple[str, ...]]] = {
     "put, hset, mset, incr, json.set, patch": (_PUT, _EDIT),
     "state set, state create, create, add, new": (_PUT,),
     # Not filled in, because `delete cave gold` may mean only that field.
-    "delete, unlink, drop": ("delete SPACE", "state edit SPACE"),
+    "delete, unlink, drop": ("state edit SPACE", "delete SPACE"),
     "hdel, json.del": (_EDIT,),
     "list, keys, key, scan, find, search, dbsize": ("list {PREFIX}", "kv list {PREFIX}"),
     "query, where, filter, count": ("list --where 'gold < 0'",),

@@ -31,7 +31,7 @@ def test_expiry_is_announced_and_explained(tmp_path: Path) -> None:
         until(lambda: user.invoke("status", "--timeout", "2s").exit_code != 0)
         error = " ".join(user.invoke("status").output.split())
         assert "certificate has expired" in error
-        assert "`lastgood certs renew`" in error
+        assert "`lastgood certs renew DIR`" in error
         assert "ca.pem" not in error
 
         user.run("certs", "renew", directory)

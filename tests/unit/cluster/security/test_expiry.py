@@ -42,7 +42,7 @@ def test_log_warns_daily_from_thirty_days_ahead(tmp_path: Path, capsys: pytest.C
         security.warn_if_expiring()
         for line in map(json.loads, capsys.readouterr().err.splitlines()):
             assert datetime.fromisoformat(line["expires"]) == NOW + 100 * DAY
-            assert line["detail"].endswith("`lastgood certs renew`")
+            assert line["detail"].endswith("`lastgood certs renew DIR`")
             events_by_day[day] = line["event"]
     expected_events = dict.fromkeys((70.1, 71.2, 99.9), "security.certificate_expiring")
     assert events_by_day == expected_events | {100.1: "security.certificate_expired"}
