@@ -20,7 +20,7 @@ from tests.sim.twins.limits import Limits, draw_limits
 from tests.sim.twins.node import TwinNode
 from tests.tiers import slow_after
 
-REGRESSION_SEEDS = {332}  # an undo in thinned history overcounts the later changes
+REGRESSION_SEEDS = {332, 553}  # undos whose counts of later changes are upper bounds
 SEEDS = sorted({*range(int(os.environ.get("SEEDS", 300))), *REGRESSION_SEEDS})
 
 
