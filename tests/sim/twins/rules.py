@@ -97,7 +97,11 @@ def changes(reference: Changes, limited: Changes, *, may_omit_rows: bool = False
             yield f"row of {name}"
     for name in {row[0] for row in actual} - {row[0] for row in expected} - admitted_names:
         yield f"extra row of {name}"
-    if expected == actual and not admitted_names and not may_omit_rows:
+    # Deleted spaces of one name can have identical rows, which the sets do not count.
+    if len(limited.spaces) != len(reference.spaces) and expected == actual:
+        if not (may_omit_rows or _mentions_purge(limited)):
+            yield "number of rows"
+    elif expected == actual and not admitted_names and not may_omit_rows:
         yield from _authors(reference.authors, limited.authors, limited.count)
         for expected_row, row in zip(reference.spaces, limited.spaces, strict=True):
             if row.changes != expected_row.changes and (row.changes or not row.more):
@@ -136,6 +140,8 @@ def rollback_of_many(reference: SpacesRolledBack, limited: SpacesRolledBack) -> 
         if not _mentions_purge(limited):
             yield f"skip of {name}"
     yield from (f"plan for {name}" for name in differing_names - admitted_names)
+    if {row.space for row in reference.spaces or ()} & (admitted_names - {row.space for row in limited.spaces or ()}):
+        return  # a skipped space is missing from the counts
     if differing_names or limited.approximate or reference.approximate or limited.lost or _mentions_purge(limited):
         return
     yield from _differing_fields(reference, limited, "made", "restored", "deleted")
