@@ -17,7 +17,7 @@ UNMASKED_FRAME = b"\x82\x02\xff\xff"
 @pytest.mark.parametrize("frame", [MASKED_FRAME, UNMASKED_FRAME], ids=["masked", "unmasked"])
 async def test_only_an_unmasked_first_frame_aborts_the_connection(frame: bytes, first_read_bytes: int) -> None:
     connection = HttpConnection(Mock(), Mock(), loop=asyncio.get_running_loop())
-    connection.transport = Mock()
+    connection.transport = Mock(get_extra_info=lambda name: None)
     connection.set_parser(Mock(feed_data=lambda data: (False, b"")))
 
     connection.data_received(frame[:first_read_bytes])

@@ -34,7 +34,7 @@ async def list_versions(member, consistency="linearizable"):
 
 
 async def changed_by(member):
-    async def no_diffs(spaces):
+    async def no_diffs(spaces, _approximate_names):
         return [NOT_COMPARED] * len(spaces)
 
     changes = built(ChangeReads, member.parts, member.reads, SimpleNamespace())
