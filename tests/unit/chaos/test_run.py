@@ -21,7 +21,7 @@ def test_scenario_with_any_needs_is_skipped_outside_namespaces(monkeypatch, tmp_
 def test_process_faults_end_on_machines_without_disks(monkeypatch, tmp_path):
     groups = Mock()
     monkeypatch.setattr(setup, "ControlGroups", Mock(return_value=groups))
-    monkeypatch.setattr(setup, "NamespaceFabric", Mock())
+    monkeypatch.setattr(setup.Machines, "fabric_class", Mock())
     machines = setup.Machines(tmp_path, nodes=1, seed=1, missing={"disks", "shim"})
     machines.build(Mock(nodes=[Mock(id="n1", data=str(tmp_path))]))
     machines.end_live_faults()
