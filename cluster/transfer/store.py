@@ -368,7 +368,8 @@ class TransferStore:
         for page_size, digests in sorted(wanted_digests.items()):
             pool = self._pools.get(page_size) or self._on_loop(partial(self._pool, page_size))
             distinct_rows = first_occurrences(digests)
-            needed_rows = distinct_rows[current_round.local.slots(page_size, digests[distinct_rows]) == NO_SLOT]
+            local_slots = current_round.local.reusable_slots(page_size, digests[distinct_rows])
+            needed_rows = distinct_rows[local_slots == NO_SLOT]
             needed_bytes += len(needed_rows) * page_size
             ordinals = self._assign_ordinals(pool, digests[needed_rows])
             ordinals = ordinals[~pool.verified[ordinals]]
@@ -584,15 +585,15 @@ class TransferStore:
     def _slots_of(self, page_size: int, leaves: Sequence[LeafEntries]) -> U32Array:
         """Returns a row of 256 slots for each leaf.
 
-        A page table must not refer to unverified bytes as data (invariant 7). This therefore raises InvalidTransferData
-        if a local page has become corrupt since planning. The next attempt requests that page.
+        Raises InvalidTransferData if a local page has been found corrupt since planning. The next attempt requests that
+        page.
         """
         is_present = np.frombuffer(b"".join(entries.present.ljust(ENTRIES_PER_LEAF, b"\0") for entries in leaves), bool)
         digests = digest_rows(entries.present_digests() for entries in leaves)
         page_slots = self._durable_index(page_size).find(digests)
         is_local = page_slots == NO_SLOT
         if is_local.any():
-            page_slots[is_local] = self._current_round().local.slots(page_size, digests[is_local])
+            page_slots[is_local] = self._current_round().local.reusable_slots(page_size, digests[is_local])
         unreadable_count = np.count_nonzero(page_slots == NO_SLOT)
         if unreadable_count:
             raise InvalidTransferData(

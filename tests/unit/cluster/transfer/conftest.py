@@ -108,6 +108,7 @@ class LocalLeaves(PinnedPages):
         super().__init__(0, list(self.leaves.values()))
 
     space_digests = b""
+    reusable_slots = PinnedPages.slots
 
     def index_for(self, manifest):
         pass

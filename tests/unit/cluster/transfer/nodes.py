@@ -36,11 +36,13 @@ class Sender:
 
 
 class Receiver:
-    def __init__(self, folder, calls, log=None, fault=no_fault, limits=LIMITS, rate=0):
+    def __init__(self, folder, calls, log=None, fault=no_fault, limits=LIMITS, rate=0, purpose="install"):
         # A new member has no entries of its own. It gets the feature level from the sender.
         self.node = DurableNode(str(folder), log if log is not None else [], fault=fault, limits=limits, level=1)
         self.registry = new_registry()
         self.peers = []
+        self.is_invalid = False
+        rate_limiter = TokenBucket(rate, time.monotonic)
         self.fetcher = Fetcher(
             machine=self.node.machine,
             checkpointer=self.node.checkpointer,
@@ -50,7 +52,8 @@ class Receiver:
             calls=calls,
             peers=lambda: self.peers,
             registry=self.registry,
-            context=TransferContext("c", "n2", TokenBucket(rate, time.monotonic), time.monotonic, PATIENT),
+            context=TransferContext("c", "n2", rate_limiter, time.monotonic, PATIENT, purpose=purpose),
+            is_invalid=lambda: self.is_invalid,
             new_id=lambda: f"t{random.randrange(1 << 30)}",
         )
 

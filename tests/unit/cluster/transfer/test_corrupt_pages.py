@@ -6,8 +6,10 @@ import random
 
 import pytest
 
+from lastgood_server.cluster.transfer.frames import SAVE_PURPOSE
+from lastgood_server.node.checkpoint.scrub import ScrubReport, heap_steps
 from lastgood_server.node.log.commands import CreateSpaceOp, Tx
-from lastgood_server.node.pages.heap import CorruptSlot
+from lastgood_server.node.pages.heap import VERIFIED, CorruptSlot
 from tests.unit.cluster.transfer.nodes import WIDE, Receiver, Sender, assert_only_windows_live
 from tests.unit.node.durable import DurableNode, same
 
@@ -80,3 +82,58 @@ async def test_page_that_no_member_has_is_marked_lost_and_the_rest_is_installed(
     assert all(again.heaps.get(4096).page(ours[at]) == heap.page(theirs[at]) for at in range(256) if at != 9)
     with pytest.raises(CorruptSlot):
         again.heaps.get(4096).page(ours[9])
+
+
+async def restarted_with_a_corrupt_page(tmp_path, calls, purpose="install"):
+    """Like `lagging_by_a_page`, after a restart of the receiver. Its page 8 is corrupt, which it has not noticed."""
+    sender_node, stopped = await lagging_by_a_page(tmp_path, calls)
+    rot(stopped.node, 8)
+    stopped.node.close()
+    return sender_node, Receiver(tmp_path / "second", calls, list(stopped.node.log), limits=WIDE, purpose=purpose)
+
+
+def slots_of(node):
+    return list(node.machine.registry.by_name["s"].table.leaves[0].slot_of)
+
+
+async def test_catching_up_does_not_read_unchanged_pages(world, tmp_path, calls):
+    sender_node, receiver = await restarted_with_a_corrupt_page(tmp_path, calls)
+    await receiver.install(Sender(sender_node, calls, world), 3)
+    heap = receiver.node.heaps.get(4096)
+    read_pages = {page for page, slot in enumerate(slots_of(receiver.node)) if heap.flag_of[slot] & VERIFIED}
+    assert read_pages <= {7}
+
+
+async def test_reused_corrupt_page_is_never_read_as_data(world, tmp_path, calls):
+    sender_node, receiver = await restarted_with_a_corrupt_page(tmp_path, calls)
+    await receiver.install(Sender(sender_node, calls, world), 3)
+    with pytest.raises(CorruptSlot):
+        receiver.node.heaps.get(4096).page(slots_of(receiver.node)[8])
+
+
+async def test_reused_corrupt_page_is_not_sent_to_another_node(world, tmp_path, calls):
+    sender_node, receiver = await restarted_with_a_corrupt_page(tmp_path, calls)
+    await receiver.install(Sender(sender_node, calls, world), 3)
+    third = Receiver(tmp_path / "third", calls, limits=WIDE)
+    await third.install(Sender(receiver.node, calls, world), 3)
+    assert receiver.node.heaps.get(4096).rotten == {slots_of(receiver.node)[8]}
+    assert third.node.heaps.get(4096).rotten == {slots_of(third.node)[8]}  # marked as lost
+
+
+async def test_scrub_finds_a_reused_corrupt_page(world, tmp_path, calls):
+    sender_node, receiver = await restarted_with_a_corrupt_page(tmp_path, calls)
+    await receiver.install(Sender(sender_node, calls, world), 3)
+    for step in filter(None, heap_steps(receiver.node.heaps, ScrubReport())):
+        step.finish(step.read_data())
+    assert receiver.node.heaps.get(4096).rotten == {slots_of(receiver.node)[8]}
+
+
+@pytest.mark.parametrize("reason", ["known corruption", "invalid state", "cluster save"])
+async def test_corrupt_unchanged_page_is_fetched(world, tmp_path, calls, reason):
+    purpose = SAVE_PURPOSE if reason == "cluster save" else "install"
+    sender_node, receiver = await restarted_with_a_corrupt_page(tmp_path, calls, purpose)
+    receiver.is_invalid = reason == "invalid state"
+    if reason == "known corruption":
+        assert not receiver.node.heaps.get(4096).reverify_slot(slots_of(receiver.node)[8])
+    await receiver.install(Sender(sender_node, calls, world), 3)
+    same(receiver.node, sender_node)
