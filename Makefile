@@ -18,6 +18,8 @@ TRUST_FUZZ_SECONDS ?= 60
 SEED ?= 1
 STAMP := $(VENV)/.installed
 SERVER_STAMP := $(VENV)/.runs
+MERMAID_VERSION := 12.4.1
+MERMAID_STAMP := $(VENV)/docs/mermaid/.$(MERMAID_VERSION)
 INSTALL := deploy/install.py constraints.txt pyproject.toml
 
 # The tests start hundreds of node processes. Without cached bytecode, each would compile every module again.
@@ -173,13 +175,20 @@ format: setup
 
 # The site generator has its own environment, so that no other target installs it.
 .PHONY: docs
-docs: $(VENV)/docs/.installed
+docs: $(MERMAID_STAMP)
 	@$(VENV)/docs/bin/python -m docs.site
 	@echo "To read the site, run: python3 -m http.server --bind 127.0.0.1 --directory results/docs/site"
 
 $(VENV)/docs/.installed: docs/site/requirements.txt
 	@$(PYTHON) -m venv --clear $(@D)
 	@$(@D)/bin/pip install --quiet --disable-pip-version-check --requirement $<
+	@touch $@
+
+# The site serves its own copy of Mermaid, so that its diagrams need no CDN.
+$(MERMAID_STAMP): $(VENV)/docs/.installed
+	@command -v npm > /dev/null || { echo "make docs needs npm to fetch Mermaid, which draws the diagrams" >&2; exit 1; }
+	@mkdir -p $(@D) && cd $(@D) && npm pack --loglevel error mermaid@$(MERMAID_VERSION) > /dev/null
+	@cd $(@D) && tar -xzf mermaid-$(MERMAID_VERSION).tgz --strip-components 1 package/dist/mermaid.min.js package/LICENSE
 	@touch $@
 
 # Collects the wheels for an offline image build (see Dockerfile).

@@ -12,6 +12,8 @@ from pathlib import Path
 from typing import Final
 
 OUTSIDE_DIRECTORY: Final = "repository"  # the part of the site for files outside docs/
+CONTENTS_PAGE: Final = Path("contents.md")  # docs/README.md, because the project's README is the first page
+MERMAID_SCRIPT: Final = Path("mermaid", "mermaid.min.js")
 IMAGE_SUFFIXES: Final = (".png", ".svg", ".jpg", ".gif")
 FENCE: Final = re.compile(r" *(`{3,})")
 LIST_MARKER: Final = re.compile(r"(?:[-*]|\d+\.) ")
@@ -28,7 +30,7 @@ class BrokenLink(Exception):
 def site_files(root: Path) -> dict[Path, bytes]:
     """Returns the content of each input file of the generator, by its path in the site."""
     files: dict[Path, bytes] = {}
-    pending_sources = sorted((root / "docs").rglob("*.md"))
+    pending_sources = [*root.glob("README.md"), *sorted((root / "docs").rglob("*.md"))]
     while pending_sources:
         source = pending_sources.pop()
         path = site_path(root, source)
@@ -38,12 +40,19 @@ def site_files(root: Path) -> dict[Path, bytes]:
             files[path] = source.read_bytes()
             continue
         text, linked_sources = rewrite_links(root, source, as_markdown(root, source))
+        if "\n```mermaid\n" in text:
+            # The theme fetches Mermaid from a CDN unless the page has already loaded it.
+            text += f'\n<script src="{os.path.relpath(MERMAID_SCRIPT, path.parent)}"></script>\n'
         files[path] = text.encode()
         pending_sources += linked_sources
     return files
 
 
 def site_path(root: Path, source: Path) -> Path:
+    if source == root / "README.md":
+        return Path("README.md")
+    if source == root / "docs" / "README.md":
+        return CONTENTS_PAGE
     if source.is_relative_to(root / "docs"):
         path = source.relative_to(root / "docs")
     else:

@@ -24,12 +24,24 @@ def test_linked_files_outside_the_manual_become_pages(tmp_path: Path) -> None:
         "unlinked.md": "",
     }
     pages = convert(tmp_path, sources)
-    assert pages.pop("guide.md") == "[a](repository/README.md#usage) [b](repository/examples/README.md)"
-    readme = '[c](../guide.md) <img src="../images/demo.svg"> [d](https://example.com/a.md)'
-    assert pages.pop("repository/README.md") == readme
+    assert pages.pop("guide.md") == "[a](README.md#usage) [b](repository/examples/README.md)"
+    readme = '[c](guide.md) <img src="images/demo.svg"> [d](https://example.com/a.md)'
+    assert pages.pop("README.md") == readme
     assert "[`repair.py`](repair.py.md)" in pages.pop("repository/examples/README.md")
     assert "```py\nsteps[0](state)\n```" in pages.pop("repository/examples/repair.py.md")
     assert pages == {"images/demo.svg": "<svg/>"}
+
+
+def test_readme_is_the_first_page_and_links_to_the_contents(tmp_path: Path) -> None:
+    pages = convert(tmp_path, {"README.md": "[manual](docs/README.md)", "docs/README.md": "# Contents"})
+    assert pages == {"README.md": "[manual](contents.md)", "contents.md": "# Contents"}
+
+
+def test_only_pages_with_a_diagram_load_the_local_copy_of_mermaid(tmp_path: Path) -> None:
+    page = "# Raft\n\n```mermaid\nflowchart LR\n```\n"
+    pages = convert(tmp_path, {"docs/internals/raft.md": page, "docs/guide.md": "# Guide\n"})
+    script = '\n<script src="../mermaid/mermaid.min.js"></script>\n'
+    assert pages == {"internals/raft.md": page + script, "guide.md": "# Guide\n"}
 
 
 def test_link_to_a_missing_file_fails(tmp_path: Path) -> None:
