@@ -29,7 +29,7 @@ from lastgood.api.operation import (
     one_of,
     operation,
 )
-from lastgood.api.snapshots import RolledBack, Writer
+from lastgood.api.rollbacks import RolledBack, Writer
 from lastgood.api.spaces import SPACE
 
 DeadlineS = Annotated[float, Meta(ge=0.01, le=604_800)]  # The authoritative bounds are in node/apply/updates.py.

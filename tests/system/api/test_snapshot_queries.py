@@ -11,7 +11,7 @@ from click.testing import CliRunner
 import lastgood.sync
 from lastgood_server.tools.cli.main import cli
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.promise(of="snapshots")]
 NODES = 3
 
 

@@ -1,1 +1,1 @@
-"""Commands for snapshots, rollbacks, repairs and updates."""
+"""Commands for rollbacks, repairs and updates."""

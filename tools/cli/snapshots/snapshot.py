@@ -15,8 +15,8 @@ from lastgood_server.tools.cli.argument_types import AGE, LABEL, SNAPSHOT, SPACE
 from lastgood_server.tools.cli.client import Client, client_options, combine_options, limit_items
 from lastgood_server.tools.cli.output import Output, format_count, shell_quote, size_text, warn
 from lastgood_server.tools.cli.rollbacks.rollback import roll_back_space
-from lastgood_server.tools.cli.rollbacks.snapshot_removal import Labelled, Selection, delete_many, unpin_many
 from lastgood_server.tools.cli.rollbacks.update import warn_of_open_updates
+from lastgood_server.tools.cli.snapshots.snapshot_removal import Labelled, Selection, delete_many, unpin_many
 
 
 @click.group(epilog="\b\nExample:\n  lastgood snapshot create room-17 --label v2.3.0")

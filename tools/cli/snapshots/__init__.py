@@ -1,0 +1,1 @@
+"""Commands that take, list, compare, pin and delete snapshots."""
