@@ -238,10 +238,10 @@ class Receiver:
     def got_manifest(self, manifest: Manifest) -> None:
         """Handles the manifest that the peer serves."""
         if manifest.index < self.target.index:
-            self._change_peer(f"checkpoint {manifest.index} is older than {self.target.index}")
+            self._change_peer(f"the peer has checkpoint {manifest.index}, but {self.target.index} or later is required")
             return
         if manifest.index == self.target.index and self.target.digest not in (b"", manifest.content):
-            self._change_peer("manifest is not the one that the consensus message names")
+            self._change_peer(f"the peer's checkpoint {manifest.index} does not have the expected digest")
             return
         self._enter_peer_state(PeerState.SOURCE)
         if not self.needs_link:
@@ -351,7 +351,7 @@ class Receiver:
                 return
             self._first_miss_by_peer.setdefault(self.link.peer, (self._now_ms, self.resumes))
             if not self._are_missing_pages_lost():
-                self._change_peer("it lacks pages of the state that it named")
+                self._change_peer("the peer is missing pages that its manifest lists")
                 return
         if self.phase is Phase.FETCHING_METADATA:
             self.phase = Phase.PLANNING

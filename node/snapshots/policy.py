@@ -62,13 +62,13 @@ def make_policy(overrides: dict[str, float | int | None] | None, base: PolicyRec
             base = replace(base, **{flag: 1 if fields.pop(flag) else UNSET})
     for name, value in fields.items():
         if name not in POLICY_FIELDS or getattr(base, name) is UNSET:
-            raise ValueError(f"policy has no member {name!r}")
+            raise ValueError(f"policy has no setting {name!r}")
         if name == "ttl_s" and value is None:
             continue
         if isinstance(value, bool) or not isinstance(value, int | float):
-            raise ValueError(f"policy.{name} is {value!r}, expected a number")
+            raise ValueError(f"policy.{name} is {value!r}, but it must be a number")
         if name not in ("dirty_ratio", "interval_s", "ttl_s") and not isinstance(value, int):
-            raise ValueError(f"policy.{name} is {value!r}, expected a whole number")
+            raise ValueError(f"policy.{name} is {value!r}, but it must be an integer")
     policy = replace(base, **fields)
     check_policy(policy)
     return policy
@@ -77,18 +77,18 @@ def make_policy(overrides: dict[str, float | int | None] | None, base: PolicyRec
 def check_policy(policy: PolicyRecord) -> None:
     """Raises ValueError unless every field is within its bounds."""
     if not 0 < policy.dirty_ratio <= 1:
-        raise ValueError(f"policy.dirty_ratio is {policy.dirty_ratio}, over 0 and at most 1")
+        raise ValueError(f"policy.dirty_ratio is {policy.dirty_ratio}, but it must be above 0 and at most 1")
     if policy.dirty_pages_min < 0:
-        raise ValueError(f"policy.dirty_pages_min is {policy.dirty_pages_min}, at least 0")
+        raise ValueError(f"policy.dirty_pages_min is {policy.dirty_pages_min}, but it must be at least 0")
     if policy.lvc_delta < 1:
-        raise ValueError(f"policy.lvc_delta is {policy.lvc_delta}, at least 1")
+        raise ValueError(f"policy.lvc_delta is {policy.lvc_delta}, but it must be at least 1")
     if not 0 <= policy.interval_s <= 1e9:
-        raise ValueError(f"policy.interval_s is {policy.interval_s}, 0 (off) to 1e9")
+        raise ValueError(f"policy.interval_s is {policy.interval_s}, but it must be between 0 (off) and 1e9")
     if not 1 <= policy.ring <= RING_MAX:
-        raise ValueError(f"policy.ring is {policy.ring}, 1 to {RING_MAX}")
+        raise ValueError(f"policy.ring is {policy.ring}, but it must be between 1 and {RING_MAX}")
     if not isinstance(policy.labelled, UnsetType) and not 1 <= policy.labelled <= RING_MAX:
-        raise ValueError(f"policy.labelled is {policy.labelled}, 1 to {RING_MAX}")
+        raise ValueError(f"policy.labelled is {policy.labelled}, but it must be between 1 and {RING_MAX}")
     if policy.ttl_s is not None and not 1 <= policy.ttl_s <= 1e9:
-        raise ValueError(f"policy.ttl_s is {policy.ttl_s}, 1 to 1e9 or null")
+        raise ValueError(f"policy.ttl_s is {policy.ttl_s}, but it must be null or between 1 and 1e9")
     if policy.undo_bytes < 0:
-        raise ValueError(f"policy.undo_bytes is {policy.undo_bytes}, at least 0")
+        raise ValueError(f"policy.undo_bytes is {policy.undo_bytes}, but it must be at least 0")

@@ -245,7 +245,7 @@ def test_pages_missing_on_one_peer_are_requested_from_the_next():
     for request, absent in ((1, ()), (2, peer.page_asks[1:2]), (3, ())):
         peer.on(Receiver.answered, request, FRAME)
         said = peer.on(Receiver.verified, request, 0 if absent else FRAME, (), absent)
-    assert said == [("drop", "it lacks pages of the state that it named", True)]
+    assert said == [("drop", "the peer is missing pages that its manifest lists", True)]
     peer.cut()
     peer.run()
     assert peer.finished and peer.sent[3:] == [peer.page_asks[1]]

@@ -163,7 +163,7 @@ def test_set_policy_changes_only_the_specified_fields(rig):
 
 def test_labelled_snapshots_share_the_requested_ring_at_the_old_level():
     rig = Rig(level=UPDATE_HOLDERS - 1)
-    assert refused(rig.one(CreateSpaceOp("a", policy={"labelled": 3})))[1] == "policy has no member 'labelled'"
+    assert refused(rig.one(CreateSpaceOp("a", policy={"labelled": 3})))[1] == "policy has no setting 'labelled'"
     rig.apply(CreateSpaceOp("a", policy={"ring": 2}), TakeSnapshotsOp(["a"], label="good"))
     assert refused(rig.one(TakeSnapshotsOp(["a"], kind="import")))[0] == "bad_request"
     rig.apply(TakeSnapshotsOp(["a"]), TakeSnapshotsOp(["a"]))
