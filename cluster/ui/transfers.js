@@ -3,23 +3,37 @@ import { html, useEffect } from "./html.js";
 import { get } from "./session.js";
 import { subscribe } from "./event-stream.js";
 import { useLoad } from "./store.js";
-import { formatDuration, formatSize } from "./format.js";
+import { formatDuration, formatSize, pluralize } from "./format.js";
 import { consoleUrl, otherNodes } from "./cluster.js";
 import { Loading, Moment } from "./components.js";
 
 const BADGE_CLASS_BY_STATE = { done: "good", failed: "bad", retrying: "warn" };
 
+/** The two ends of a transfer, such as `n3 ← n2`. This and `details` match cluster/transfer/summary.py. */
+function ends({ purpose, direction, node, peer }) {
+  const arrow = direction === "in" ? "←" : "→";
+  if (purpose === "install") return `${node} ${arrow} ${peer ?? "another node"}`;
+  if (purpose === "save") return `${node} ${arrow} cluster save`;
+  const name = purpose === "backup-run" ? "complete backup" : purpose;
+  return peer ? `${name} ${arrow} ${peer}` : name;
+}
+
+function details({ state, done_bytes: doneBytes, total_bytes: totalBytes, resumes, resent_bytes: resentBytes }) {
+  const size = totalBytes && state !== "done" ? `${formatSize(doneBytes)} of ${formatSize(totalBytes)}`
+    : (totalBytes || doneBytes) && formatSize(totalBytes || doneBytes);
+  const resumptions = resumes && `resumed ${resumes === 1 ? "once" : pluralize(resumes, "time")}`;
+  return [size, resumptions, resentBytes && `${formatSize(resentBytes)} resent`].filter(Boolean);
+}
+
 function TransferRow({ transfer }) {
-  const progress = transfer.total_bytes ? transfer.done_bytes / transfer.total_bytes : Number(transfer.state === "done");
+  const progress = transfer.state === "done" ? 1 : transfer.done_bytes / (transfer.total_bytes || Infinity);
   return html`<tr>
-    <th scope="row" class="whole">
-      ${transfer.direction === "in" ? "↓" : "↑"} ${transfer.purpose} ${transfer.node && `on ${transfer.node}`}</th>
-    <td>${transfer.peer}</td>
+    <th scope="row" class="whole">${[ends(transfer), ...details(transfer)].join(", ")}</th>
     <td><span class=${`badge ${BADGE_CLASS_BY_STATE[transfer.state] ?? ""}`}>${transfer.state}</span> ${transfer.reason}</td>
-    <td><progress value=${progress}
-      aria-label="Progress"></progress> ${formatSize(transfer.done_bytes)} of ${formatSize(transfer.total_bytes)}</td>
+    <td><progress value=${progress} aria-label="Progress"></progress></td>
     <td class="number">${transfer.state === "running" ? `${formatSize(transfer.rate_bytes_per_s)}/s` : "–"}
-      ${transfer.limit_bytes_per_s && html` <span class="dim">of ${formatSize(transfer.limit_bytes_per_s)}/s</span>`}</td>
+      ${transfer.state === "running" && transfer.limit_bytes_per_s && html`
+        <span class="dim"> of ${formatSize(transfer.limit_bytes_per_s)}/s</span>`}</td>
     <td class="number">${transfer.eta_s === null ? "–" : formatDuration(transfer.eta_s * 1000)}</td>
     <td><${Moment} at=${transfer.started} /></td>
   </tr>`;
@@ -33,7 +47,7 @@ export function useTransfers() {
 }
 
 export const TransferTable = ({ rows }) => html`<div class="wide"><table>
-  <thead><tr><th>What</th><th>Peer</th><th>State</th><th>Progress</th><th class="number">Rate</th>
+  <thead><tr><th>Transfer</th><th>State</th><th>Progress</th><th class="number">Rate</th>
     <th class="number">Left</th><th>Began</th></tr></thead>
   <tbody>${rows.map((transfer) => html`<${TransferRow} key=${`${transfer.id} ${transfer.direction}`} transfer=${transfer} />`)}</tbody>
 </table></div>`;
@@ -50,7 +64,7 @@ export function Transfers({ cluster }) {
     <${Loading} value=${localTransfers} problem=${problem} />
     ${rows?.length === 0 && html`<p class="dim">
       This node has had no transfers in the last ten minutes. Transfers for joining nodes, <code>lastgood send</code> and${" "}
-      <code>lastgood backup run</code> appear here.</p>`}
+      <code>lastgood backup create</code> appear here.</p>`}
     ${rows?.length > 0 && html`<${TransferTable} rows=${rows} />`}
     ${peers.length > 0 && html`<p class="dim">Streams and finished transfers on other nodes:${" "}
       ${peers.map((node) => html`<a href=${consoleUrl(node, "transfers")}>${node.id}</a> `)}</p>`}`;

@@ -122,7 +122,7 @@ _SUGGESTIONS_BY_WORDS: Final = {
 
 # Maps the options of other tools to ours. The first one that the command has is suggested.
 _OPTION_SUGGESTIONS: Final[dict[str, tuple[str, ...]]] = {
-    "-n --tail --last": ("--limit N",),
+    "-n --tail --last": ("--tail N", "--limit N"),
     " ".join(_FORMAT_OPTIONS): ("--json",),  # for a format other than `json`
     "--program --user": ("--by PROGRAM",),
     "--rev --revision --to-revision --version --version-id": ("--at version:N", "--to version:N"),
@@ -178,10 +178,15 @@ def replace_synonyms(root: click.Group, context: click.Context, arguments: Seque
 
 
 def list_by_default(root: click.Group, context: click.Context, arguments: Sequence[str]) -> list[str]:
-    """Reads a plural without a verb, such as `members --json` or `snapshots cave`, as a request for a list."""
+    """Reads a plural without a verb, such as `members --json` or `snapshots cave`, as a request for a list.
+
+    Likewise, `leader` without a verb shows the leader.
+    """
     word, *rest = arguments
     is_plural = word.endswith("s") and len(_spellings(word)) > 1
     asks_for_commands = context.resilient_parsing or bool({"-h", "--help"} & {*rest})  # completion or help
+    if word == "leader" and not asks_for_commands and not _leading_words(rest):
+        return [word, "show", *rest]
     if not is_plural or asks_for_commands:
         return list(arguments)
     group_name = _find_command(root, context, word) or ""
@@ -349,8 +354,6 @@ def _advise_on_option(context: click.Context, typed_option: str, arguments: Sequ
     known_options = [option for parameter in parameters for option in parameter.opts if option.startswith("-")]
     usages = next((usages for options, usages in _OPTION_SUGGESTIONS.items() if typed_option in options.split()), ())
     to_is_moment = any("--to" in parameter.opts and parameter.type.name == "moment" for parameter in parameters)
-    if typed_option in ("--tail", "--last") and context.info_name == "wal":  # its --limit selects the oldest records
-        usages = ()
     for usage in usages:
         option = usage.split()[0]
         if option in known_options and (option != "--to" or to_is_moment):  # elsewhere, it is a cluster or an index

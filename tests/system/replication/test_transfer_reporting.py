@@ -90,7 +90,8 @@ async def test_transfer_on_a_slow_link_is_compressed_and_reported_consistently(w
         watch.cancel()
     carried = sum(fabric.sent(other, victim.id, "bulk") for other in others) - before
     told_too([event for event in told if event.facts["id"] == seen[-1]["id"]], seen[-1])
-    agree(seen, looked, carried, victim, [cluster.node(other) for other in others])
+    victim_log = (cluster.folder / victim.id / "node.log").read_text()
+    agree(seen, looked, carried, victim, [cluster.node(other) for other in others], victim_log)
 
 
 def caught_up(source, victim):
@@ -185,7 +186,7 @@ def check_outrun(all_rows, told, text, count):
     assert (event.facts["id"], event.facts["reason"], event.index) == (second["id"], second["reason"], second["index"])
 
 
-def agree(seen, looked, carried, victim, senders):
+def agree(seen, looked, carried, victim, senders, victim_log):
     end = seen[-1]
     for field in ("done_bytes", "wire_bytes", "resent_bytes", "resumes"):
         values = [row[field] for row in seen if row["id"] == end["id"]]
@@ -201,6 +202,11 @@ def agree(seen, looked, carried, victim, senders):
     sent = [row for sender in senders for row in rows(sender, "out") if row["id"] in {row["id"] for row in came}]
     assert sum(row["wire_bytes"] for row in sent) == pytest.approx(wire_bytes, rel=0.02)
     assert sum(row["done_bytes"] for row in sent) == done_bytes
+    # The log has the start and the end.
+    logged = [json.loads(line) for line in victim_log.splitlines() if f'"id":"{end["id"]}"' in line]
+    assert (logged[0]["event"], logged[-1]["event"]) == ("transfer.started", "transfer.finished")
+    assert logged[-1]["summary"].startswith(f"{victim.id} ← {end['peer']}, {end['total_bytes'] / MIB:.1f} MiB")
+    assert end["node"] == victim.id
     # Metrics.
     packed = {codec: metric(victim.http, f'transfer_page_bytes_total{{codec="{codec}"}}') for codec in CODECS}
     assert packed[end["codec"]] > 0 and end["lag_entries"] > 0

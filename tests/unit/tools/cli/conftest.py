@@ -15,6 +15,7 @@ import pytest
 from click.testing import CliRunner
 
 from lastgood_server.tools.cli.main import cli
+from lastgood_server.tools.cli.output import Output
 from tests.unit.sdk.conftest import cluster, url  # noqa: F401 - fixtures
 
 ROOT = Path(__file__).resolve().parents[4]
@@ -40,6 +41,19 @@ class Done:
 
 
 Run = Callable[..., Done]
+
+
+class Terminal(Output):
+    def __init__(self, *, as_json=False):
+        super().__init__(as_json=as_json)
+        self.terminal = not as_json
+
+
+@pytest.fixture
+def terminal(monkeypatch):
+    monkeypatch.setenv("COLUMNS", "80")
+    monkeypatch.setattr("lastgood_server.tools.cli.client.Output", Terminal)
+    return Terminal()
 
 
 @pytest.fixture

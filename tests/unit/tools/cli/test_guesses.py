@@ -26,6 +26,8 @@ WORKING_GUESSES = [
     ("endpoint health", "status --check"),
     ("snapshot status cave good", "snapshot show cave good"),
     ("move-leader n2", "leader move n2"),
+    ("leader", "leader show"),
+    ("leader --json", "leader show --json"),
     ("get cave -w json", "get cave --json"),
     ("member list --write-out=json", "members list --json"),
     # consul
@@ -247,10 +249,9 @@ def test_every_suggestion_parses_whatever_words_follow_the_guess(invocations, wo
             assert result.exit_code == 0, (guess, command_line, result.stderr)
 
 
-@pytest.mark.parametrize(("guess", "harmful_hint"), [("wal cave --tail 5", "--limit N"), ("stop n1", "lastgood down")])
-def test_guess_gets_no_hint_that_does_something_else(invocations, guess, harmful_hint):
-    result = invoke(guess)
-    assert result.exit_code == 2 and harmful_hint not in result.stderr
+def test_stopping_one_node_gets_no_hint_that_stops_all(invocations):
+    result = invoke("stop n1")
+    assert result.exit_code == 2 and "lastgood down" not in result.stderr
 
 
 @pytest.mark.parametrize("source", ["gold=5", "gold:5", "players/ann=5", "gold", "@missing.json"])
