@@ -12,12 +12,12 @@ PARTS = {  # attribute of the core -> its file
     "applier": "applying",
     "changes": "member_changes",
     "engine": "engine",
-    "flow": "replication",
     "installer": "install",
     "membership": "membership",
     "prevote": "elections",
     "proposals": "proposals",
     "reads": "read_index",
+    "replication": "replication",
     "rewind_detector": "rewinds",
     "wire": "wire",
 }
@@ -25,6 +25,11 @@ PARTS = {  # attribute of the core -> its file
 
 def source(file):
     return (FOLDER / f"{file}.py").read_text(encoding="utf-8")
+
+
+def test_listed_components_are_attributes_of_the_core():
+    """After a rename, the check of private names would otherwise search for a name that cannot occur."""
+    assert [name for name in PARTS if f"self.{name} = " not in source("core")] == []
 
 
 def test_only_the_installer_gets_the_whole_core():
