@@ -1,4 +1,4 @@
-"""Queries of snapshot state on a real cluster."""
+"""Snapshots and before-images can be listed, read and removed on a real cluster."""
 
 import json
 from itertools import cycle
@@ -26,7 +26,7 @@ def store(contract_cluster):
         yield client
 
 
-def test_pagination_is_stable_across_nodes_while_rooms_open_and_close(contract_cluster, store, prefix):
+def test_pagination_is_stable_across_nodes_while_spaces_are_created_and_deleted(contract_cluster, store, prefix):
     rooms = [store.space(f"{prefix}{number}", create=True) for number in range(4)]
     for label in ("v1", "v2"):
         store.snapshot_many(prefix=prefix, label=label)
@@ -46,7 +46,7 @@ def test_pagination_is_stable_across_nodes_while_rooms_open_and_close(contract_c
     assert [(row["space"], row["id"]) for row in rows] == [(snapshot.space, snapshot.id) for snapshot in expected]
 
 
-def test_space_reports_its_counters(store, prefix):
+def test_space_reports_the_counters_that_determine_its_next_snapshot(store, prefix):
     room = store.space(prefix, create=True)
     room.snapshot()
     room.write(0, b"x")
@@ -67,7 +67,7 @@ def test_before_images_can_be_listed_from_a_version(store, prefix):
         assert list(room.wal(from_lvc=lvc)) == [record for record in records if record.lvc >= lvc]
 
 
-def test_before_images_of_an_evicted_version_are_gone(store, prefix):
+def test_listing_before_images_of_an_evicted_version_raises_gone(store, prefix):
     room = store.space(prefix, create=True, policy=lastgood.Policy(undo_bytes=0))
     for content in (b"a", b"b", b"c"):
         room.write(0, content)
@@ -114,7 +114,7 @@ def test_every_node_returns_the_state_of_a_snapshot_by_number_label_and_latest(a
     assert "or latest" in api.ask("GET", f"{path}/0/state").body["detail"]
 
 
-def test_latest_is_special_only_in_two_get_paths(api, store, prefix):
+def test_latest_is_accepted_only_for_reading_a_snapshot_or_its_state(api, store, prefix):
     store.put(prefix, {"gold": 1})
     room = store.space(prefix)
     labelled = room.snapshot("latest")
@@ -133,17 +133,17 @@ def test_label_is_unpinned_and_deleted_under_a_prefix(api, store, user, prefix, 
         api.good("POST", "/v1/states", {"atomic": False, "saves": saves})
     store.snapshot_many(prefix=prefix, label="monday")
     store.snapshot_many(prefix=prefix, label="friday", pin=True)
-    audited = store.space(names[1]).pin("friday", "audit")
+    audit_snapshot = store.space(names[1]).pin("friday", "audit")
     selection = ("--prefix", f"{prefix}room-", "--label", "@friday")
-    protected = [{"space": names[1], "id": audited.id, "reason": "it is pinned by audit"}]
+    protected = [{"space": names[1], "id": audit_snapshot.id, "reason": "it is pinned by audit"}]
     assert api.good("GET", f"/v1/spaces/{names[-1]}/snapshots/latest")["label"] == "friday"
 
     def pins():
         return [snapshot.pins for snapshot in store.snapshots(prefix, label="friday")]
 
     original_pins = pins()
-    refused = user.json("snapshot", "delete", *selection, code=1)
-    assert (refused["changed"], len(refused["protected"])) == (0, count)
+    refusal = user.json("snapshot", "delete", *selection, code=1)
+    assert (refusal["changed"], len(refusal["protected"])) == (0, count)
     preview = user.json("snapshot", "unpin", *selection, "--dry-run")
     assert preview == {"dry_run": True, "matched": count, "changed": count, "protected": protected}
     assert pins() == original_pins
@@ -158,7 +158,7 @@ def test_label_is_unpinned_and_deleted_under_a_prefix(api, store, user, prefix, 
     assert len(list(store.snapshots(prefix, label="monday"))) == count + 1
 
 
-def test_dry_run_of_one_deletion_reports_an_open_update(api, store, user, prefix):
+def test_dry_run_of_a_deletion_reports_that_an_open_update_needs_the_snapshot(api, store, user, prefix):
     store.put(prefix, 1)
     store.space(prefix).snapshot()
     api.good("POST", f"/v1/spaces/{prefix}/updates", {"label": "v2", "deadline_s": 600})
@@ -173,15 +173,15 @@ def test_removal_needs_one_snapshot_or_both_a_prefix_and_a_label(user, command, 
     assert "both --prefix and --label" in user.run("snapshot", command, *arguments.split(), code=2)
 
 
-def test_removal_spares_a_room_that_was_recreated_after_the_listing(store, user, prefix, monkeypatch):
+def test_removal_skips_a_space_that_was_recreated_after_the_listing(store, user, prefix, monkeypatch):
     store.space(prefix, create=True).snapshot("old")
     listed = list(store.snapshots(prefix))
     store.space(prefix).delete()
-    kept = store.space(prefix, create=True).snapshot("new")
+    new_snapshot = store.space(prefix, create=True).snapshot("new")
 
     async def outdated_listing(*_arguments, **_filters):
         yield listed[0]
 
     monkeypatch.setattr(lastgood.Store, "snapshots", outdated_listing)
     assert user.json("snapshot", "delete", "--prefix", prefix, "--label", "old")["changed"] == 0
-    assert store.space(prefix).get_snapshot(listed[0].id) == kept
+    assert store.space(prefix).get_snapshot(listed[0].id) == new_snapshot
