@@ -40,6 +40,6 @@ export function Backups({ cluster }) {
     ${peers.length > 0 && html`<p>Each run reports to only one node. Check the others too:${" "}
       ${peers.map((node) => html`<a href=${consoleUrl(node, "backups")}>${node.id}</a> `)}</p>`}
     ${unfinishedTransfers.length > 0 && html`<h2 class="past">Running or failed</h2><${TransferTable} rows=${unfinishedTransfers} />`}
-    <p class="dim"><code>lastgood backup run s3://bucket/backups --prefix ""</code> saves all spaces and keys,${" "}
+    <p class="dim"><code>lastgood backup create s3://bucket/backups --prefix ""</code> saves all spaces and keys,${" "}
       <code>lastgood backup list</code> lists the backups, and <code>lastgood backup restore</code> restores them.</p>`;
 }

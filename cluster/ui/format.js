@@ -61,9 +61,9 @@ export function resolveTimeInput(text, now, initialMoment = "") {
   return resolved === text ? text : resolved.slice(text.length + 1);
 }
 
-/** Reverses `resolveTimeInput`: an RFC 3339 timestamp of the last 24 hours becomes a time of day. */
+/** Reverses `resolveTimeInput`: an RFC 3339 timestamp of the last 24 hours becomes a time of day, and a label loses its @. */
 export const formatTimeInput = (at, now) =>
-  /^\d{4}-/.test(at) && now - Date.parse(at) < 86_400_000 ? formatExactTime(at, at) : at;
+  /^\d{4}-/.test(at) && now - Date.parse(at) < 86_400_000 ? formatExactTime(at, at) : at.replace(/^@/, "");
 
 /** Returns a duration such as `0.3 s`, `17 s`, `4 min 5 s`, `3 h 2 min` or `5 d 1 h`. */
 export function formatDuration(ms) {
@@ -110,6 +110,9 @@ function tickLabel(date, stepMs) {
   if (stepMs >= 1000) return timeOfDay;
   return `${timeOfDay}.${Math.floor(date.getMilliseconds() / 100)}`;
 }
+
+/** Converts a JSON pointer to the path that users write, such as `players/ann/gold`. */
+export const formatPath = (pointer) => pointer.replace(/^\//, "") || "entire state";
 
 /** Returns the known parts of an author, such as `ann (game-server 2.3.1, 10.0.0.7)`. `by` is the token's name. */
 export function formatAuthor({ by, program, address }) {

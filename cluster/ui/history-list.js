@@ -4,20 +4,13 @@ import { clock } from "./store.js";
 import { formatAuthor, formatExactTime, formatSize, pluralize } from "./format.js";
 
 const INITIAL_ROWS = 100;
-const SNAPSHOT_REASONS = { requested: "", rollback: "taken before a rollback" };  // other reasons are shown as the API names them
 
 const byline = (change) => formatAuthor(change) && `by ${formatAuthor(change)}`;
 
 /** Each function returns the `[name, detail, note]` of a row from `historyRows`. */
 const DESCRIBE_BY_KIND = {
-  snapshot: ({ subject: snapshot }) => [
-    snapshot.label ? `@${snapshot.label}` : `snapshot ${snapshot.id}`,
-    // A later row names its base by number, so a labelled snapshot shows its number too.
-    [snapshot.label && `snapshot ${snapshot.id}`, SNAPSHOT_REASONS[snapshot.reason] ?? snapshot.reason.replace("_", " ")]
-      .filter(Boolean).join(", "),
-    snapshot.base ? `${snapshot.kind}: ${pluralize(snapshot.dirty_pages, "page")} changed since snapshot ${snapshot.base}`
-      : `${snapshot.kind}: ${pluralize(snapshot.pages, "page")}`,
-  ],
+  // A later row names its baseline by number, so a labelled snapshot shows its number too.
+  snapshot: ({ subject: { id, label }, kindText }) => [label ?? `snapshot ${id}`, label ? `snapshot ${id}` : "", kindText],
   rollback: ({ subject: rollback }) => {
     const wholeRollbackName = rollback.to_lvc === rollback.lvc - 1 ? "replaced" : `back to version ${rollback.to_lvc}`;
     const attribution = [byline(rollback), rollback.reason].filter(Boolean).join(": ");

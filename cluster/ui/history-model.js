@@ -1,5 +1,6 @@
 // Interprets the history that `useHistory` has loaded: which writes survive, and which rows and moments it contains.
 // An LVC (logical version counter) is the number of a version.
+import { kindDescriber } from "./snapshot-kinds.js";
 
 const SEPARATE_WRITES_MAX = 6;
 
@@ -65,7 +66,7 @@ export function findMoment(ref, { info, versions, snapshots, updates }) {
   const snapshot = snapshots.find(({ id }) => `${id}` === ref);
   if (!snapshot) return null;
   const update = updates.find((candidate) => initialSnapshotId(candidate, info.name) === snapshot.id);
-  const snapshotName = snapshot.label ? `@${snapshot.label}` : `snapshot ${snapshot.id}`;
+  const snapshotName = snapshot.label ?? `snapshot ${snapshot.id}`;
   const name = update ? `before update ${update.label}` : snapshotName;
   return { ref, lvc: snapshot.lvc, at: snapshot.created, name, bytes: snapshot.size };
 }
@@ -81,9 +82,12 @@ export function historyRows({ info, versions, snapshots, updates, rollbacks, ear
   const oldestLvc = info.undo_from_lvc;
   const snapshotsById = new Map(snapshots.map((snapshot) => [snapshot.id, snapshot]));
   const updatesBySnapshotId = new Map(updates.map((update) => [initialSnapshotId(update, info.name), update]));
+  const describeKind = kindDescriber(snapshots);
   const snapshotRows = snapshots
     .filter(({ id }) => !updatesBySnapshotId.has(id))
-    .map((snapshot) => makeRow("snapshot", snapshot.lvc, snapshot.created, `${snapshot.id}`, snapshot));
+    .map((snapshot) => ({
+      ...makeRow("snapshot", snapshot.lvc, snapshot.created, `${snapshot.id}`, snapshot), kindText: describeKind(snapshot),
+    }));
   const rollbackRows = rollbacks.map((rollback) =>
     makeRow("rollback", rollback.lvc, rollback.at, rollback.lvc > oldestLvc ? `lvc:${rollback.lvc}` : null, rollback));
   const updateRows = [...updatesBySnapshotId].map(([id, update]) =>

@@ -2,7 +2,7 @@
 import { html, useState } from "./html.js";
 import { get, request, spacePath } from "./session.js";
 import { useLoad } from "./store.js";
-import { formatSize, pluralize } from "./format.js";
+import { formatPath, formatSize, pluralize } from "./format.js";
 import { countChangedRows } from "./database.js";
 import { CancelButton, Dialog, ErrorMessage, Moment, OutdatedPreview, rollbackButtonLabel, useMutation } from "./components.js";
 import { RepairHint, Warnings, describeAuthor } from "./warnings.js";
@@ -103,7 +103,7 @@ function summarizeDifferences({ fields, rows, pages_changed: pages }, info) {
   const amount = fields
     ? pluralize(fields.changes.length, "field")
     : pluralize(rows.tables.reduce((sum, [, rowCount]) => sum + rowCount, 0), "row");
-  const names = fields ? fields.changes.map(({ path }) => path || "/") : rows.tables.map(([table]) => table);
+  const names = fields ? fields.changes.map(({ path }) => formatPath(path)) : rows.tables.map(([table]) => table);
   const firstNames = `${names.slice(0, NAMES_SHOWN).join(", ")}${names.length > NAMES_SHOWN ? ", …" : ""}`;
   return html`${more && "At least "}<b>${amount}</b> would change${firstNames && `${fields ? ":" : " in"} ${firstNames}`}.`;
 }

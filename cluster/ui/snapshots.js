@@ -8,6 +8,7 @@ import { ErrorMessage, Loading, SearchField, useMutation, WriteButton } from "./
 import { SelectiveRollbackDialog } from "./rollback-selective.js";
 import { SpaceRollbackDialog } from "./rollback-space.js";
 import { groupSnapshots } from "./snapshot-groups.js";
+import { describeKinds, kindDescriber } from "./snapshot-kinds.js";
 import { Warnings } from "./warnings.js";
 
 const ROWS_SHOWN = 50;
@@ -27,71 +28,65 @@ async function loadPage(filters, signal) {
     snapshots.push(...page.snapshots);
     next = page.next;
   }
-  return { snapshots, next, groups: groupSnapshots(snapshots), isPartial: !!filters.after || next !== null };
+  const isPartial = !!filters.after || next !== null;
+  return { snapshots, next, groups: groupSnapshots(snapshots), describeKind: kindDescriber(snapshots), isPartial };
 }
 
 /** Returns the `info` and `moment` for a SpaceRollbackDialog. */
 async function loadRollbackTarget({ space, uid, id, label, created }) {
   const info = await get(spacePath(space));
   if (info.uid !== uid) throw new Error(`${space} has been deleted, and another space has its name now.`);
-  return { info, moment: { ref: `${id}`, at: created, name: label ? `@${label}` : `snapshot ${id}` } };
+  return { info, moment: { ref: `${id}`, at: created, name: label ?? `snapshot ${id}` } };
 }
 
 const TakenCell = ({ snapshot: { created, expires } }) => html`
   <td><time datetime=${created} title=${created}>${formatExactTime(created, clock.now())}</time>
     ${expires && html` <span class="dim spare">expires ${formatTime(expires, clock.now())}</span>`}</td>`;
 
-const Row = ({ snapshot, isMember, onRollBack }) => html`<tr class=${isMember ? "member" : undefined}>
+const Row = ({ snapshot, describeKind, isMember, onRollBack }) => html`<tr class=${isMember ? "member" : undefined}>
   <th scope="row"><a href=${`#/spaces/${encodeURIComponent(snapshot.space)}`}>${snapshot.space}</a></th>
   <td><a class="one" href=${statePath(snapshot.space, snapshot.id)} title="Show the state in this snapshot">
-    ${snapshot.id}${snapshot.label && ` @${snapshot.label}`}</a>${" "}
+    ${snapshot.id}${snapshot.label && ` (${snapshot.label})`}</a>${" "}
     ${snapshot.pins.length > 0 && html`<span class="badge" title=${`Pinned by ${snapshot.pins.join(", ")}`}>pinned</span>`}</td>
-  <td class="spare">${snapshot.kind}</td>
-  <td class="spare">${snapshot.reason}</td>
-  <td class="number spare">${formatCount(snapshot.dirty_pages)} of ${formatCount(snapshot.pages)}</td>
+  <td class="spare">${describeKind(snapshot)}</td>
   <${TakenCell} snapshot=${snapshot} />
   <td><${WriteButton} onClick=${() => onRollBack(snapshot)}>Roll back …<//></td>
 </tr>`;
 
 const MoreRow = ({ hiddenCount, isMember, onClick }) => hiddenCount > 0 && html`<tr class=${isMember ? "member" : undefined}>
-  <th colspan="7"><button type="button" onClick=${onClick}>Show ${Math.min(hiddenCount, ROWS_SHOWN)} more</button></th></tr>`;
+  <th colspan="5"><button type="button" onClick=${onClick}>Show ${Math.min(hiddenCount, ROWS_SHOWN)} more</button></th></tr>`;
 
 /** Snapshots that were taken together. If `isPartial`, other pages may have more of them. */
-function GroupRows({ group: { snapshots }, isPartial, onRollBack, onFilterByLabel }) {
+function GroupRows({ group: { snapshots }, describeKind, isPartial, onRollBack, onFilterByLabel }) {
   const [shownCount, setShownCount] = useState(0);
   const [{ label }] = snapshots;
-  const distinct = (field) => [...new Set(snapshots.map((snapshot) => snapshot[field]))].join(", ");
-  const total = (field) => formatCount(snapshots.reduce((sum, snapshot) => sum + snapshot[field], 0));
   const pinnedCount = snapshots.filter(({ pins }) => pins.length).length;
   return html`<tr>
     <th scope="row"><button type="button" class="expand" aria-expanded=${shownCount > 0}
       onClick=${() => setShownCount(shownCount ? 0 : ROWS_SHOWN)}>${shownCount ? "▾" : "▸"} ${`${snapshots[0].space} … ${snapshots.at(-1).space} `}
       <span class="dim">${pluralize(snapshots.length, "space")}${isPartial && " on this page"}</span></button></th>
-    <td>${label && html`<span class="one">@${label}</span> `}
+    <td>${label && html`<span class="one">${label}</span> `}
       ${pinnedCount > 0 && html`<span class="badge">${formatCount(pinnedCount)} pinned</span>`}</td>
-    <td class="spare">${distinct("kind")}</td>
-    <td class="spare">${distinct("reason")}</td>
-    <td class="number spare">${total("dirty_pages")} of ${total("pages")}</td>
+    <td class="spare">${describeKinds(snapshots)}</td>
     <${TakenCell} snapshot=${snapshots[0]} />
     <td>${label && onFilterByLabel && html`<button type="button" onClick=${() => onFilterByLabel(label)}>Select label</button>`}</td>
   </tr>
   ${snapshots.slice(0, shownCount).map((snapshot) => html`
-    <${Row} key=${`${snapshot.uid}/${snapshot.id}`} snapshot=${snapshot} isMember onRollBack=${onRollBack} />`)}
+    <${Row} key=${`${snapshot.uid}/${snapshot.id}`} snapshot=${snapshot} describeKind=${describeKind} isMember onRollBack=${onRollBack} />`)}
   ${shownCount > 0 && html`
     <${MoreRow} hiddenCount=${snapshots.length - shownCount} isMember onClick=${() => setShownCount(shownCount + ROWS_SHOWN)} />`}`;
 }
 
-function SnapshotTable({ page: { snapshots, groups, isPartial }, isStale, onRollBack, onFilterByLabel }) {
+function SnapshotTable({ page: { snapshots, groups, describeKind, isPartial }, isStale, onRollBack, onFilterByLabel }) {
   const [shownCount, setShownCount] = useState(ROWS_SHOWN);
   const rowsOf = (group) => group.snapshots.length === 1
-    ? html`<${Row} key=${group.key} snapshot=${group.snapshots[0]} onRollBack=${onRollBack} />`
-    : html`<${GroupRows} key=${group.key} group=${group} isPartial=${isPartial} onRollBack=${onRollBack}
-      onFilterByLabel=${onFilterByLabel} />`;
+    ? html`<${Row} key=${group.key} snapshot=${group.snapshots[0]} describeKind=${describeKind} onRollBack=${onRollBack} />`
+    : html`<${GroupRows} key=${group.key} group=${group} describeKind=${describeKind} isPartial=${isPartial}
+      onRollBack=${onRollBack} onFilterByLabel=${onFilterByLabel} />`;
   return html`
     ${isPartial && html`<p class="dim">This page covers only the spaces from ${snapshots[0].space} to ${snapshots.at(-1).space}.</p>`}
     <div class="wide"><table class="snapshots" aria-busy=${isStale}>
-      <thead><tr><th>Space</th><th>Snapshot</th><th class="spare">Kind</th><th class="spare">Reason</th>
-        <th class="number spare">Changed pages</th><th>Taken</th><th></th></tr></thead>
+      <thead><tr><th>Space</th><th>Snapshot</th><th class="spare">Kind</th><th>Taken</th><th></th></tr></thead>
       <tbody>${groups.slice(0, shownCount).map(rowsOf)}
         <${MoreRow} hiddenCount=${groups.length - shownCount} onClick=${() => setShownCount(shownCount + ROWS_SHOWN)} /></tbody>
     </table></div>`;
@@ -129,7 +124,7 @@ export function Snapshots({ prefix = "", label = "", after = "", navigate }) {
       <${SearchField} text=${prefix} label="Prefix of the spaces" onSearch=${(text) => updateQuery({ prefix: text.trim() }, true)} />
       <${SearchField} text=${label} label="Label" onSearch=${(text) => updateQuery({ label: text }, true)} />
       ${!isStale && bareLabel && value.snapshots.length > 0 && html`
-        <${WriteButton} id="roll-back-all" onClick=${() => setBulkTarget({ prefix, label: bareLabel })}>Roll back all to @${bareLabel} …<//>`}
+        <${WriteButton} id="roll-back-all" onClick=${() => setBulkTarget({ prefix, label: bareLabel })}>Roll back all to ${bareLabel} …<//>`}
     </header>
     <${Loading} value=${value} problem=${problem} />
     <${ErrorMessage} problem=${targetProblem} />

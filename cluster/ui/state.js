@@ -2,7 +2,7 @@
 import { html, useState } from "./html.js";
 import { get, spacePath } from "./session.js";
 import { useLoad } from "./store.js";
-import { formatSize, pluralize } from "./format.js";
+import { formatPath, formatSize, pluralize } from "./format.js";
 import { Loading } from "./components.js";
 import { formatValue, Tree } from "./tree.js";
 
@@ -30,7 +30,7 @@ export function StateViewer({ space, at, lvc, length }) {
     <header>
       <h3>${at === "live" ? "State now" : "State then"}</h3>
       <form onSubmit=${submitPath}>
-        <input name="path" type="search" placeholder="/players/ann" aria-label="Path of a field" size="18" />
+        <input name="path" type="search" placeholder="players/ann" aria-label="Path of a field" size="18" />
         <button>Show</button>
       </form>
     </header>
@@ -47,7 +47,7 @@ const renderSide = (change, side, charsMax) =>
 /** Fields that differ, in one line: `gold: 17 → -1`. */
 export const FieldChanges = ({ changes, more }) => html`<span class="fields">${changes.map((change, index) => html`
   <span key=${change.path}>
-    ${index > 0 && ", "}${(change.item_path ?? change.path).slice(1) || "entire state"}: ${
+    ${index > 0 && ", "}${formatPath(change.item_path ?? change.path)}: ${
       renderSide(change, "before", INLINE_VALUE_CHARS)} → <b>${renderSide(change, "after", INLINE_VALUE_CHARS)}</b></span>`)}
   ${more && " …"}</span>`;
 
@@ -93,7 +93,7 @@ export function SaveChanges({ space, lvc }) {
 const ChangeTable = ({ changes, columns }) => changes.length > 0 && html`<div class="wide"><table class="changes">
   <thead><tr><th>Field</th>${columns.map((column) => html`<th>${column}</th>`)}</tr></thead>
   <tbody>${changes.map((change) => html`<tr key=${change.path}>
-    <th scope="row">${change.item_path ?? (change.path || "/")}</th><td class="then">${renderSide(change, "before")}</td>
+    <th scope="row">${formatPath(change.item_path ?? change.path)}</th><td class="then">${renderSide(change, "before")}</td>
       <td>${renderSide(change, "after")}</td>
   </tr>`)}</tbody>
 </table></div>`;

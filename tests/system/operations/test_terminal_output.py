@@ -40,3 +40,54 @@ def test_tail_shows_the_newest_records(run: Run) -> None:
     for count in range(1, len(records) + 2):
         assert run("wal", "hall", "--tail", count, "--json").lines == records[-count:]
     assert run("wal", "hall", "--tail", 1, "--limit", 1).code == 2
+
+
+def write_pages(run: Run, space: str, count: int, content: bytes) -> None:
+    assert run("write", space, "--offset", 0, "-", input=content * 4096 * count).code == 0
+
+
+def listed_kinds(run: Run, space: str) -> list[str]:
+    """Returns the column KIND of `snapshot list`, oldest first."""
+    return [re.split(r" {2,}", line.strip())[2] for line in run("snapshot", "list", space).text.splitlines()[:0:-1]]
+
+
+@pytest.mark.parametrize(
+    ("baseline", "dirty_text"), [("hybrid", "20% of the pages changed"), ("full", "dirty page threshold reached")]
+)
+def test_each_snapshot_explains_its_kind(run: Run, baseline: str, dirty_text: str) -> None:
+    space = f"kinds-{baseline}"
+    run("space", "create", space, "--lvc-delta", 5)
+    write_pages(run, space, 100, b"a")
+    assert run("snapshot", "create", space).text == f"snapshot 1 of {space} (full: first snapshot)\n"
+    run("space", "set", space, "--baseline", baseline)
+    write_pages(run, space, 1, b"b")
+    run("snapshot", "create", space)
+    for content in (b"c", b"d", b"e", b"f"):
+        write_pages(run, space, 1, content)
+    assert f"{baseline}: 5 versions since snapshot 1\n" in run("snapshot", "show", space, "latest").text
+    write_pages(run, space, 20, b"g")
+    run("snapshot", "create", space, "--full")
+    run("rollback", space, "--to", "snapshot:2")
+    assert listed_kinds(run, space) == [
+        "full: first snapshot",
+        "incremental: 1 of 100 pages",
+        f"{baseline}: 5 versions since snapshot 1",
+        f"{baseline}: {dirty_text}",
+        "full: on request",
+        "incremental: 0 of 100 pages, before a rollback",
+    ]
+    run("snapshot", "delete", space, "snapshot:1")
+    assert listed_kinds(run, space)[1] == f"{baseline}: version threshold reached"
+
+
+def test_only_snapshot_show_reads_latest_as_the_newest_and_a_label_takes_precedence(run: Run) -> None:
+    run("space", "create", "attic")
+    assert "has no snapshots" in run("snapshot", "show", "attic", "latest").err
+    run("snapshot", "create", "attic")
+    run("snapshot", "create", "attic")
+    assert run("snapshot", "show", "attic", "latest", "--json").json["id"] == 2
+    assert run("snapshot", "show", "attic", "@latest").code == 1
+    assert run("snapshot", "delete", "attic", "latest").code == 1
+    run("snapshot", "create", "attic", "--label", "latest")
+    run("snapshot", "create", "attic")
+    assert run("snapshot", "show", "attic", "latest", "--json").json["id"] == 3

@@ -138,6 +138,6 @@ class VerifyJob:
             if broken_run_count:
                 findings.append(f"{broken_run_count} runs cannot be restored")
             click.echo(escape_controls(f"Error: {', '.join(findings)}: {self._problems[0]}"), err=True)
-            click.echo("`lastgood backup run … --full` creates intact backups of the cluster's current data", err=True)
+            click.echo("`lastgood backup create … --full` creates intact backups of the current data", err=True)
             raise SystemExit(EXIT_REFUSED)
         self._out.say(f"{checked_count} backups are good")

@@ -113,7 +113,7 @@ def _local_directory(destination: str) -> Path:
     if NON_LOCAL_DESTINATION.match(destination):
         raise click.UsageError(
             f"'{destination}' is not a local directory. Make the cluster save in one, and then upload that with a "
-            "tool such as restic or tar (docs/cluster-saves.md#upload-and-schedule). `lastgood backup run` writes "
+            "tool such as restic or tar (docs/cluster-saves.md#upload-and-schedule). `lastgood backup create` writes "
             "to a bucket directly, but without snapshots and history"
         )
     return Path(destination).absolute()

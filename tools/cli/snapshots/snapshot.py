@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from contextlib import suppress
 from typing import Any, get_args
 
 import click
@@ -10,12 +10,21 @@ from msgspec import UNSET
 from msgspec.structs import asdict
 
 import lastgood
-from lastgood.requests import SnapshotKind
+from lastgood.requests import LATEST, GetSnapshot, ListSnapshots, SnapshotKind
 from lastgood_server.tools.cli.argument_types import AGE, LABEL, SNAPSHOT, SPACE, SPACE_AT, Integer, compared_moments
 from lastgood_server.tools.cli.client import Client, client_options, combine_options, limit_items
-from lastgood_server.tools.cli.output import Output, format_count, shell_quote, size_text, warn
+from lastgood_server.tools.cli.output import (
+    Output,
+    format_count,
+    format_moment,
+    omit_today,
+    shell_quote,
+    size_text,
+    warn,
+)
 from lastgood_server.tools.cli.rollbacks.rollback import roll_back_space
 from lastgood_server.tools.cli.rollbacks.update import warn_of_open_updates
+from lastgood_server.tools.cli.snapshots.kinds import KnownSnapshots, describe_kind, describe_kinds, index_snapshots
 from lastgood_server.tools.cli.snapshots.snapshot_removal import Labelled, Selection, delete_many, unpin_many
 
 
@@ -47,18 +56,27 @@ def snapshot() -> None:
     show_default=True,
     help="Kind of snapshot. With auto, the space's policy decides whether it becomes a new baseline.",
 )
+@click.option("--full", is_flag=True, help="Same as --kind full.")
 @click.option("--ttl-s", "--ttl", type=AGE, default=None, help="Delete the snapshot after this duration, such as 12h.")
 @click.option("--pin", is_flag=True, help="Keep the snapshot until it is unpinned.")
 @client_options
 def create(
-    client: Client, spaces: tuple[str, ...], prefix: str | None, label: str | None, kind: str, **options: Any
+    client: Client,
+    spaces: tuple[str, ...],
+    prefix: str | None,
+    label: str | None,
+    kind: str,
+    full: bool,
+    **options: Any,
 ) -> None:
     """Take a snapshot of a space, or of several spaces at the same moment."""
     if bool(spaces) == (prefix is not None):
         raise click.UsageError("specify space names or --prefix, as in `lastgood snapshot create SPACE --label good`")
     is_bulk = prefix is not None or len(spaces) > 1
-    if is_bulk and kind != "auto":
-        raise click.UsageError("--kind applies only to a single space")
+    if is_bulk and (full or kind != "auto"):
+        raise click.UsageError(f"{'--full' if full else '--kind'} applies only to a single space")
+    if full and kind == "incremental":
+        raise click.UsageError("--full cannot be combined with --kind incremental")
 
     async def take_snapshots(store: lastgood.Store) -> lastgood.Snapshot | lastgood.Cut:
         if label is not None:
@@ -67,7 +85,7 @@ def create(
             names = None if prefix is not None else spaces
             return await store.snapshot_many(names, prefix=prefix, label=label, **options)
         handle = await store.space(spaces[0])
-        return await handle.snapshot(label, kind=kind, **options)
+        return await handle.snapshot(label, kind="full" if full else kind, **options)
 
     response = client.run(take_snapshots)
 
@@ -78,14 +96,14 @@ def create(
             if client.out.terminal:  # the response does not describe them, because there are too many
                 filters = {"--prefix": prefix, "--label": label}
                 arguments = "".join(f" {name} {shell_quote(value)}" for name, value in filters.items() if value)
-                introduction = "to see their kinds, reasons and changed pages, run:"
+                introduction = "to see their kinds, run:"
                 client.out.suggest(introduction, f"lastgood snapshot list{arguments}")
         elif client.out.terminal:
             client.out.paragraph(_summary(response.snapshots if isinstance(response, lastgood.Cut) else [response]))
         elif isinstance(response, lastgood.Cut):
-            _print_table(client.out, response.snapshots, with_space=True)
+            _print_table(client.out, response.snapshots, {}, with_space=True)
         else:
-            _print_snapshot(client.out, response)
+            _print_snapshot(client.out, response, {})
 
     client.out.document(response, print_text)
 
@@ -126,20 +144,44 @@ def list_(
 
     snapshots = client.run(list_for_prefix) if space is None else client.run_on_space(space, list_for_space)
     shown_snapshots = snapshots[:limit]
-    client.out.document(shown_snapshots, lambda: _print_table(client.out, shown_snapshots, with_space=space is None))
+    client.out.document(
+        shown_snapshots,
+        lambda: _print_table(client.out, shown_snapshots, index_snapshots(snapshots), with_space=space is None),
+    )
     if len(snapshots) > len(shown_snapshots):
         warn(f"the list was truncated by --limit {limit}; there are more snapshots")
 
 
-@snapshot.command("show", epilog="\b\nExample:\n  lastgood snapshot show room-17 v2.3.0")
+@snapshot.command(
+    "show", epilog="\b\nExample:\n  lastgood snapshot show room-17 v2.3.0\n  lastgood snapshot show room-17 latest"
+)
 @click.argument("space_at", metavar="SPACE", type=SPACE_AT)
-@click.argument("ref", metavar="SNAPSHOT", type=SNAPSHOT, required=False)
+@click.argument("typed_ref", metavar="SNAPSHOT", required=False)
 @client_options
-def show(client: Client, space_at: tuple[str, str | None], ref: str | None) -> None:
-    """Show one snapshot. `room-17@good` and `room-17 good` mean the same."""
-    space, ref = _select_snapshot(space_at, ref)
-    snapshot = client.run_on_space(space, lambda handle: handle.get_snapshot(ref))
-    client.out.document(snapshot, lambda: _print_snapshot(client.out, snapshot))
+def show(client: Client, space_at: tuple[str, str | None], typed_ref: str | None) -> None:
+    """Show one snapshot. `room-17@good` and `room-17 good` mean the same.
+
+    `latest` means the newest snapshot that is not temporary, unless a snapshot has that label.
+    """
+    space, ref = _select_snapshot(space_at, typed_ref)
+    may_mean_newest = ref == f"@{LATEST}" and typed_ref != ref  # An explicit @ asks for the label.
+
+    async def find_snapshot(handle: lastgood.Space) -> lastgood.Snapshot:
+        if not may_mean_newest:
+            return await handle.get_snapshot(ref)
+        with suppress(lastgood.NotFound):
+            return await handle.get_snapshot(ref)
+        newest: lastgood.Snapshot = await handle._ask(GetSnapshot(space=space, snapshot=LATEST))
+        return newest
+
+    async def find_with_predecessors(handle: lastgood.Space) -> tuple[lastgood.Snapshot, list[lastgood.Snapshot]]:
+        snapshot = await find_snapshot(handle)
+        if client.out.terminal and snapshot.reason == "lvc_delta":  # Its explanation needs the previous baseline.
+            return snapshot, await handle._ask(ListSnapshots(space=space, before=snapshot.id))
+        return snapshot, []
+
+    snapshot, predecessors = client.run_on_space(space, find_with_predecessors)
+    client.out.document(snapshot, lambda: _print_snapshot(client.out, snapshot, index_snapshots(predecessors)))
 
 
 @snapshot.command("restore", epilog="\b\nExample:\n  lastgood snapshot restore room-17 good")
@@ -285,49 +327,45 @@ def _select_for_removal(
 
 
 def _summary(snapshots: list[lastgood.Snapshot]) -> str:
-    label = f" (@{snapshots[0].label})" if snapshots and snapshots[0].label else ""
-    pin_note = ", pinned" if snapshots and snapshots[0].pins else ""
-    changed_pages = format_count(sum(snapshot.dirty_pages for snapshot in snapshots), "changed page")
+    if not snapshots:
+        return "took snapshots of 0 spaces"
+    first = snapshots[0]
+    notes = f"{f', labelled {first.label}' if first.label else ''}{', pinned' if first.pins else ''}"
     if len(snapshots) == 1:
-        (snapshot,) = snapshots
-        description = f"{_kind_and_reason(snapshot)}, {changed_pages} of {snapshot.pages:,}{pin_note}"
-        return f"snapshot {snapshot.id} of {snapshot.space}{label}: {description}"
-    counts = Counter(map(_kind_and_reason, snapshots))
-    descriptions = [*(f"{count:,} {kind}" for kind, count in counts.most_common()), changed_pages]
-    return f"took snapshots of {format_count(len(snapshots), 'space')}{label}: {', '.join(descriptions)}{pin_note}"
+        return f"snapshot {first.id} of {first.space}{notes} ({describe_kind(first, {})})"
+    return f"took snapshots of {format_count(len(snapshots), 'space')}{notes}: {describe_kinds(snapshots)}"
 
 
-def _print_snapshot(out: Output, snapshot: lastgood.Snapshot) -> None:
+def _print_snapshot(out: Output, snapshot: lastgood.Snapshot, known: KnownSnapshots) -> None:
+    # All pages of a full snapshot count as dirty, which a reader would mistake for changes.
+    change_fields = "" if out.terminal and snapshot.kind == "full" else "dirty_pages bytes"
     fields = (
-        f"snapshot=id label space kind base {out.version_field} epoch root size pages dirty_pages bytes index "
+        f"snapshot=id label space kind base {out.version_field} epoch root size pages {change_fields} index "
         "created expires pins"
     )
     out.show(
         snapshot,
         fields,
-        kind=lambda kind: f"{kind} ({snapshot.reason})",
+        kind=lambda kind: describe_kind(snapshot, known) if out.terminal else f"{kind} ({snapshot.reason})",
         pins=lambda holders: ", ".join(holders) or None,
     )
 
 
-def _print_table(out: Output, snapshots: list[lastgood.Snapshot], *, with_space: bool) -> None:
+def _print_table(out: Output, snapshots: list[lastgood.Snapshot], known: KnownSnapshots, *, with_space: bool) -> None:
     columns = "id label kind reason lvc size dirty=dirty_pages created pins"
     rows: list[Any] = snapshots
     if out.terminal:
-        # In one column, the kind and the reason can wrap, so the table still fits with long names and labels.
-        rows = [
-            asdict(snapshot)
-            | {"kind": _kind_and_reason(snapshot), "changed": format_count(snapshot.dirty_pages, "page")}
-            for snapshot in snapshots
-        ]
-        columns = "id label kind_(reason)=kind changed created"
+        rows = [asdict(snapshot) | {"kind": describe_kind(snapshot, known)} for snapshot in snapshots]
+        columns = "id label kind created"
         if any(snapshot.pins for snapshot in snapshots):
             columns += " pins"
     if with_space:
         columns = f"space {columns}"
     separator = ", " if out.terminal else ","
-    out.show(rows, columns, size=size_text, pins=lambda holders: separator.join(holders) or None)
-
-
-def _kind_and_reason(snapshot: lastgood.Snapshot) -> str:
-    return f"{snapshot.kind} ({snapshot.reason})"
+    out.show(
+        rows,
+        columns,
+        size=size_text,
+        created=lambda at: omit_today(format_moment(at)) if out.terminal else format_moment(at),
+        pins=lambda holders: separator.join(holders) or None,
+    )

@@ -114,7 +114,8 @@ def _run(client: Client, selection: Selection, report: Report, step: Step, verb:
 
     down_clusters = client.run(process_all, status_message="going through the snapshots")
     if isinstance(selection, Labelled) and not report.matched and not down_clusters:
-        detail = f"no space that begins with {selection.prefix!r} has a snapshot '@{selection.label}'"
+        label = client.out.moment(f"@{selection.label}")
+        detail = f"no space that begins with {selection.prefix!r} has a snapshot '{label}'"
         raise Failure(detail, code="not_found")
     report.protected.sort(key=lambda snapshot: (snapshot.space, snapshot.id))
     for snapshot in report.protected:
