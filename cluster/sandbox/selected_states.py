@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from contextlib import suppress
 from functools import cached_property, lru_cache
 from typing import Any, Final, TypedDict
@@ -16,22 +17,52 @@ from lastgood.states.fields import NOT_FINITE, is_same, json_of, stringify_non_f
 from lastgood.states.selection import Selection
 
 DECODERS_CACHED_MAX: Final = 16
+MEMBER_CACHE_BYTES_MAX: Final = 4 << 20  # the encoded size of the cached members
+MEMBER_OVERHEAD_BYTES: Final = 64  # added to the size of each member
+_MEMBER_DECODERS: Final = {Kind.JSON: exact.decode, Kind.STRUCT: msgspec.msgpack.decode}
 
 
 class FieldDecoder:
-    """Decodes the fields of many versions. Raises ValueError for an invalid list of fields."""
+    """Decodes the fields of many versions. Raises ValueError for an invalid list of fields.
+
+    Consecutive versions share most of the members that `*` selects, so each distinct member is decoded only once.
+    """
 
     def __init__(self, fields: str) -> None:
         self._selection = Selection.parse(fields)
         self._pruning_decoders = _pruning_decoders(fields)
+        self._selected_members: dict[tuple[Selection, Kind], dict[bytes, Any]] = {}  # by their encoding
+        self._cached_bytes = 0
 
     def decode(self, memento: Memento) -> Any:
-        """Returns the selected fields of a state that has a generic decoder."""
+        """Returns the selected fields of a state that has a generic decoder. Results may share their members."""
+        if self._cached_bytes > MEMBER_CACHE_BYTES_MAX:
+            self._selected_members.clear()
+            self._cached_bytes = 0
         if (decode := self._pruning_decoders.get(memento.kind)) is not None:
             # A null, a list or an integer key on the way to the fields needs the general decoder.
             with suppress(msgspec.ValidationError):
-                return self._selection.apply(decode(memento.payload))
+                return self._select(self._selection, decode(memento.payload), memento.kind)
         return self._selection.apply(decode_exact_state(memento))
+
+    def _select(self, selection: Selection, value: Any, kind: Kind) -> Any:
+        """Applies a selection to a pruned value, in which the members that `*` selects are still encoded."""
+        if not selection.children:
+            return value
+        if (member_selection := selection.children.get("*")) is None:
+            return {name: self._select(selection.children[name], member, kind) for name, member in value.items()}
+        if type(value) is dict:
+            return dict(zip(value, self._select_members(member_selection, value.values(), kind), strict=True))
+        return self._select_members(member_selection, value, kind)
+
+    def _select_members(self, selection: Selection, raw_members: Iterable[msgspec.Raw], kind: Kind) -> list[Any]:
+        cache = self._selected_members.setdefault((selection, kind), {})
+        encoded_members = [*map(bytes, raw_members)]
+        for encoded in encoded_members:
+            if encoded not in cache:
+                cache[encoded] = selection.apply(_MEMBER_DECODERS[kind](encoded))
+                self._cached_bytes += len(encoded) + MEMBER_OVERHEAD_BYTES
+        return [cache[encoded] for encoded in encoded_members]
 
 
 class SelectedState:
@@ -79,7 +110,9 @@ def _pruning_decoders(fields: str) -> dict[Kind, Any]:
 
 
 def _pruned_type(selection: Selection) -> Any:
-    if not selection.children or "*" in selection.children:
+    if not selection.children:
         return Any
+    if "*" in selection.children:
+        return list[msgspec.Raw] | dict[str, msgspec.Raw]
     member_types = {name: _pruned_type(child) for name, child in selection.children.items()}
     return TypedDict("Pruned", member_types, total=False)  # type: ignore[operator]

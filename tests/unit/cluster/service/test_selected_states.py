@@ -14,6 +14,7 @@ from lastgood.memento import exact
 from lastgood.memento.anything import pack_anything, pack_json_text
 from lastgood.memento.placing import lay_out_state
 from lastgood.states.selection import Selection
+from lastgood_server.cluster.sandbox import selected_states
 from lastgood_server.cluster.sandbox import states as sandbox
 from lastgood_server.cluster.sandbox.search import differing_pages
 from lastgood_server.node.archive.step import SearchStep
@@ -81,6 +82,28 @@ def test_random_states_give_the_same_log(versions, fields):
 @pytest.mark.parametrize("fields", ["players/*/gold,hp", "players/7/gold"])
 def test_unusual_states_give_the_same_log(states, fields):
     assert_same_log(states, fields)
+
+
+def test_member_is_decoded_once_until_the_cache_is_full(monkeypatch):
+    monkeypatch.setattr(selected_states, "MEMBER_CACHE_BYTES_MAX", 1_000)
+    decoder = selected_states.FieldDecoder("players/*/gold")
+
+    def first_player(other_player: dict):
+        return decoder.decode(pack_anything({"players": [{"gold": 1}, other_player]}))["players"][0]
+
+    player = first_player({"gold": 2})
+    assert first_player({"gold": 3, "chat": "x" * 1_000}) is player
+    decoded_again = first_player({"gold": 4})
+    assert decoded_again == player and decoded_again is not player
+
+
+def test_equal_members_under_different_paths_keep_their_own_fields():
+    member = {"gold": 1, "hp": 2}
+    assert_same_log([{"players": [member], "pets": [member]}], "players/*/gold,pets/*/hp")
+
+
+def test_equal_bytes_in_different_encodings_are_different_members():
+    assert_same_log(['{"players": [1]}', {"players": [ord("1")]}], "players/*")
 
 
 def test_members_keep_their_identifying_fields():
