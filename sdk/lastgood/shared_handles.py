@@ -63,23 +63,46 @@ def current_caller() -> Caller:
     return weakref.ref(task or threading.current_thread())
 
 
+def _reference_count(entry: tuple[Any, ...]) -> int:
+    return getrefcount(entry[0])
+
+
+_UNUSED_REFERENCE_COUNT: Final = _reference_count(([],))  # that of an object which only its entry references
+
+
+def _is_unused(entry: _Entry) -> bool:
+    return _reference_count(entry) <= _UNUSED_REFERENCE_COUNT
+
+
 class _RecentObjects:
     """The objects that were loaded or saved most recently, each with the last handle that did so."""
 
-    __slots__ = ("bytes_until_sweep", "entries")
+    __slots__ = ("bytes_until_sweep", "entries", "newest_key")
 
     def __init__(self) -> None:
         self.entries: dict[int, _Entry] = {}  # by the object's ID, least recent first
         self.bytes_until_sweep = SWEEP_BYTES_MIN
+        self.newest_key = 0
+
+    def release_newest_if_unused(self) -> None:
+        """Frees a discarded state before the next is decoded. Otherwise their number would trigger a collection."""
+        key = self.newest_key
+        entry = self.entries.get(key)
+        if entry is not None and _is_unused(entry):
+            self._release_unused(key, entry)
+            self.bytes_until_sweep += entry[3] + ENTRY_BYTES
+
+    def _release_unused(self, key: int, entry: _Entry) -> None:
+        self.entries.pop(key, None)
+        entry[1].forget_id(key)
 
     def sweep(self) -> None:
-        entry: tuple[Any, ...] = ([],)
-        unused_reference_count = getrefcount(entry[0])  # that of an object which only its entry references
         kept_count = 0
         kept_bytes = 0
         for key, entry in reversed(self.entries.copy().items()):
-            is_in_use = getrefcount(entry[0]) > unused_reference_count
-            if is_in_use and kept_count < OBJECTS_MAX and kept_bytes + entry[3] <= BYTES_MAX:
+            if _is_unused(entry):
+                self._release_unused(key, entry)
+            elif kept_count < OBJECTS_MAX and kept_bytes + entry[3] <= BYTES_MAX:
                 kept_count += 1
                 kept_bytes += entry[3]
             else:
@@ -152,6 +175,11 @@ class HandleHistory:
         is_latest = self.is_latest(value) or id(value) == self._latest_id
         return self._version_number > 0 and not is_latest and caller() not in self._informed_callers
 
+    def forget_id(self, object_id: int) -> None:
+        """Must be called before an object is freed, because an unrelated one may then get its ID."""
+        if self._latest_id == object_id:
+            self._latest_id = 0
+
     def _event_number_of(self, value: object) -> int | None:
         """Returns the event number at which `value` was last loaded or saved, or None unless it counts as loaded."""
         entry = recent_objects.entries.get(id(value))
@@ -189,4 +217,5 @@ class HandleHistory:
         if table.bytes_until_sweep < 0:
             table.sweep()
         table.entries[key] = value, self, event_number, size_bytes, self._version_number, default
+        table.newest_key = key
         table.bytes_until_sweep -= size_bytes + ENTRY_BYTES

@@ -227,6 +227,15 @@ async def test_dropped_objects_are_released(room: lastgood.Space) -> None:
         await room.save(kept)
 
 
+async def test_next_load_releases_a_dropped_object_without_a_sweep(
+    room: lastgood.Space, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await room.save(Guild(0))
+    monkeypatch.setattr(shared_handles.recent_objects, "bytes_until_sweep", 1 << 20)
+    dropped = [weakref.ref(await room.load(Guild)) for _ in range(5)]
+    assert [reference() is None for reference in dropped] == [True, True, True, True, False]
+
+
 @pytest.mark.parametrize(
     ("size_bytes", "remembered_max"), [(10, 3 * shared_handles.OBJECTS_MAX), (1 << 20, 65)], ids=["count", "bytes"]
 )
