@@ -36,6 +36,7 @@ class OtherRepairs:
         self._store = store
         self._own_name = own_name
         self._records: dict[str, record.RepairRecord] | None = None  # by name; read when the first change is planned
+        self._is_forbidden = False  # a token may be limited to its own record
         self._lock = asyncio.Lock()
         self._overlaps: dict[str, set[str]] = {}  # the spaces that need a warning, by the name of the other repair
 
@@ -56,13 +57,19 @@ class OtherRepairs:
             self._overlaps.setdefault(name, set()).add(space.name)
 
     def warnings(self) -> list[str]:
-        return [_describe_overlap(name, sorted(spaces)) for name, spaces in sorted(self._overlaps.items())]
+        warnings = [_describe_overlap(name, sorted(spaces)) for name, spaces in sorted(self._overlaps.items())]
+        if self._is_forbidden:
+            warnings.append(
+                f"this token may not read all spaces that begin with {record.SPACE_PREFIX!r}, so it was not checked "
+                "whether another repair has already made the same changes"
+            )
+        return warnings
 
     async def _load_records(self, period: str) -> dict[str, record.RepairRecord]:
         async with self._lock:
             if self._records is None:
                 records = {}
-                with suppress(Forbidden):  # a token may be limited to its own record
+                try:
                     async for info in self._store.spaces(record.SPACE_PREFIX):
                         name = info.name.removeprefix(record.SPACE_PREFIX)
                         if name != self._own_name and not _predates(info, period):
@@ -70,6 +77,8 @@ class OtherRepairs:
                                 other_record = record.RepairRecord(self._store, name)
                                 await other_record.load()
                                 records[name] = other_record
+                except Forbidden:
+                    self._is_forbidden = True
                 self._records = records
             return self._records
 

@@ -67,6 +67,20 @@ async def test_same_change_for_another_period_is_made(scene):
     assert (report.left, report.warnings, await scene.gold()) == ({}, [], [-80, 10])
 
 
+async def test_token_that_may_not_read_other_records_gets_a_warning(scene, monkeypatch):
+    list_spaces = lastgood.Store.spaces
+
+    def list_only_rooms(store, prefix="", **options):
+        if prefix == record.SPACE_PREFIX:
+            raise lastgood.Forbidden("the token is limited to another prefix")
+        return list_spaces(store, prefix, **options)
+
+    monkeypatch.setattr(lastgood.Store, "spaces", list_only_rooms)
+    report = await scene.repair()
+    assert (report.changed, await scene.gold()) == (scene.names, [10, 10])
+    assert ["was not checked whether another repair" in warning for warning in report.warnings] == [True]
+
+
 def deduct_90(case):
     return case["now"] | {"gold": case["now"]["gold"] - 90}
 
