@@ -19,7 +19,7 @@ from lastgood.states.selection import Selection
 DECODERS_CACHED_MAX: Final = 16
 MEMBER_CACHE_BYTES_MAX: Final = 4 << 20  # the encoded size of the cached members
 MEMBER_OVERHEAD_BYTES: Final = 64  # added to the size of each member
-_MEMBER_DECODERS: Final = {Kind.JSON: exact.decode, Kind.STRUCT: msgspec.msgpack.decode}
+_MEMBER_DECODERS: Final[dict[Kind, Any]] = {Kind.JSON: exact.decode, Kind.STRUCT: msgspec.msgpack.decode}
 
 
 class FieldDecoder:
