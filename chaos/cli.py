@@ -14,6 +14,7 @@ from lastgood_server.chaos.report.page import render
 from lastgood_server.chaos.report.reading import InvalidRunDirectory, read_run
 from lastgood_server.chaos.run import NETWORK_NEEDS, Report, run_scenario
 from lastgood_server.chaos.scenarios import SCENARIOS
+from lastgood_server.chaos.scenarios.subjects import SUMMARIES_BY_SUBJECT
 from lastgood_server.chaos.signals import exit_on_sigterm
 from lastgood_server.chaos.verdict.titles import title_of
 from lastgood_server.tools.cli.argument_types import Integer
@@ -52,6 +53,9 @@ def list_scenarios(as_json: bool) -> None:
         click.echo(json.dumps(rows))
         return
     width = max(map(len, SCENARIOS))
+    if sys.stdout.isatty():
+        _print_by_subject(width)
+        return
     requirement_groups = set(map(tuple, needs.values()))
     for group in sorted(requirement_groups, key=lambda group: (len(group), group)):
         click.echo(f"Needs {', '.join(group) or 'nothing'}:")
@@ -60,6 +64,17 @@ def list_scenarios(as_json: bool) -> None:
     click.echo("\nOn most machines, these capabilities require root:")
     for name, description in CAPABILITIES.items():
         click.echo(f"  {name:{width}}  {description}")
+
+
+def _print_by_subject(name_width: int) -> None:
+    for subject, summaries in SUMMARIES_BY_SUBJECT.items():
+        click.secho(subject, bold=True)
+        for name, summary in summaries.items():
+            mark = " " if SCENARIOS[name].needs is None else "*"
+            click.echo(f"  {name:{name_width}} {mark} {summary}")
+        click.echo()
+    click.echo("* Needs root on most machines. --json lists the requirements.")
+    click.echo("Run a scenario with `lastgood chaos run NAME`.")
 
 
 @chaos.command("run", epilog=CHAOS_EXAMPLE, context_settings=CONTEXT_SETTINGS)

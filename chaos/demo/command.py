@@ -34,7 +34,8 @@ def demo(source: Path | None, keep: bool, as_json: bool) -> None:
     The demo shows incremental and full snapshots, a good update, a bad update with its rollback, a repair, a node crash
     and a network partition, and checks the result of each step. It takes up to 90 seconds.
 
-    After --keep, other commands use the demo's cluster by default, unless they already use a running local cluster.
+    After --keep, other commands use the demo's cluster until it is stopped, unless they already use a running local
+    cluster.
     """
     exit_on_sigterm()
     say = status_printer(as_json=as_json)

@@ -11,7 +11,7 @@ from typing import Final
 
 from lastgood_server.chaos.demo.incident import BAD_PROGRAM, PREFIX
 from lastgood_server.tools.local import LocalCluster
-from lastgood_server.tools.localfiles import default_cluster_directory, last_cluster, record_last_cluster
+from lastgood_server.tools.localfiles import default_cluster_directory, last_cluster, record_demo_cluster
 
 SUGGESTED_COMMANDS: Final = """\
 lastgood up --detach
@@ -28,14 +28,14 @@ lastgood rollback --prefix {PREFIX} --where 'gold < 0' --only gold"""
 
 
 def make_default_cluster(cluster: LocalCluster) -> bool:
-    """Makes commands use this cluster by default, as `lastgood up` does, and returns whether they now do.
+    """Makes commands use this cluster by default while it is running, and returns whether they now do.
 
     A default cluster that is running keeps that role, so that its user's writes never go to a temporary cluster.
     """
     try:
         if last_cluster() is not None and LocalCluster(default_cluster_directory()).running():
             return False
-        record_last_cluster(cluster.folder)
+        record_demo_cluster(cluster.folder)
     except OSError:  # for example, the user has no home directory
         return False
     return True

@@ -27,6 +27,7 @@ from lastgood.api.operation import (
     SpacePrefix,
     operation,
 )
+from lastgood.api.short_repr import short_repr
 from lastgood.api.spaces import SPACE, Fork
 from lastgood.api.states import FieldChange
 
@@ -108,6 +109,9 @@ class RolledBack(Struct, frozen=True):
     authors_complete: bool | UnsetType = UNSET
     taken: str | UnsetType = UNSET
 
+    def __repr__(self) -> str:
+        return short_repr(self, "to_lvc lvc", "undone left_snapshot one_sided notice")
+
 
 class DryRun(Struct, frozen=True):
     """Changes that a rollback would make.
@@ -137,6 +141,9 @@ class DryRun(Struct, frozen=True):
     one_sided_complete: bool | UnsetType = UNSET
     advice: str = ""
     taken: str | UnsetType = UNSET
+
+    def __repr__(self) -> str:
+        return short_repr(self, "pages_changed", "to_lvc undone one_sided")
 
 
 class RollbackIf(Request, kw_only=True):
@@ -278,6 +285,14 @@ class SpacesRolledBack(Struct, frozen=True):
     may_miss_shortened: bool | UnsetType = UNSET
     by_others: int | UnsetType = UNSET
     after_period: int | UnsetType = UNSET
+
+    def __repr__(self) -> str:
+        return short_repr(
+            self,
+            "changed writes",
+            "dry_run at_most only made restored earlier undo without incomplete missing lost unknown_paths "
+            "one_sided warnings notice",
+        )
 
 
 @operation(

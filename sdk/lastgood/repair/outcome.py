@@ -8,6 +8,7 @@ from typing import TypeAlias
 from msgspec import Struct
 
 from lastgood.answers import RepairedSpace as RepairedSpace
+from lastgood.api.short_repr import short_repr
 from lastgood.errors import LastgoodError
 
 RepairProgressCallback: TypeAlias = Callable[[str, int, int], object]
@@ -67,3 +68,6 @@ class Repaired(Struct, frozen=True):
     warnings: list[str] = []
     thinned: list[str] = []
     compared: int | None = None
+
+    def __repr__(self) -> str:
+        return short_repr(self, "seen changed", "earlier left thinned warnings")

@@ -115,9 +115,15 @@ def test_kept_cluster_does_not_replace_a_running_default_cluster(lastgood_cluste
     assert selecting_words == ["unset", "export"]
     assert lines[-1] == f"  lastgood down --data {kept.folder}"
 
-    record_last_cluster(LocalCluster.create(scratch / "stopped").folder)
+
+def test_kept_cluster_is_the_default_only_while_it_runs(started, scratch):
+    own = LocalCluster.create(scratch / "stopped")
+    record_last_cluster(own.folder)
+    kept = started()
     assert make_default_cluster(kept)
     assert last_cluster_directory() == kept.folder
+    kept.stop()
+    assert last_cluster_directory() == own.folder
 
 
 def test_demo_loses_no_acknowledged_write_when_nodes_are_killed(scratch):
