@@ -4,8 +4,12 @@ from __future__ import annotations
 
 from typing import Final
 
+import msgspec
+
+from lastgood import Snapshot
 from lastgood_server.chaos.demo.stage import DemoStage, StepResult
 from lastgood_server.chaos.demo.steps import PAGE
+from lastgood_server.tools.cli.snapshots.kinds import describe_kind, index_snapshots
 
 SPACE: Final = "world"
 PAGE_COUNT: Final = 100
@@ -14,7 +18,7 @@ DIRTY_RATIO: Final = 0.15
 VERSIONS_PER_BASELINE: Final = 5
 OLD_BYTES: Final = b"door=shut"
 NEW_BYTES: Final = b"door=open"
-ROW: Final = "  {:<2}  {:<18}  {:<11}  {:<11}  {:>10}"
+ROW: Final = "  {:<2}  {:<18}  {}"
 
 
 async def show_snapshots(stage: DemoStage, step: StepResult) -> None:
@@ -39,13 +43,12 @@ async def show_snapshots(stage: DemoStage, step: StepResult) -> None:
     }
 
     follower = (await stage.drill.followers())[0]
-    snapshots = await stage.get(follower, f"/v1/spaces/{SPACE}/snapshots")
-    stage.note(ROW.format("ID", "AFTER", "KIND", "REASON", "PAGES"))
+    snapshots = msgspec.convert(await stage.get(follower, f"/v1/spaces/{SPACE}/snapshots"), list[Snapshot])
+    stage.note(ROW.format("ID", "AFTER", "KIND"))
     for snapshot in reversed(snapshots):
-        cause = causes.get(snapshot["lvc"], f"version {snapshot['lvc']}")
-        pages = f"{snapshot['dirty_pages']} of {snapshot['pages']}"
-        stage.note(ROW.format(snapshot["id"], cause, snapshot["kind"], snapshot["reason"], pages))
-    taken = {snapshot["lvc"]: (snapshot["kind"], snapshot["reason"], snapshot["dirty_pages"]) for snapshot in snapshots}
+        cause = causes.get(snapshot.lvc, f"version {snapshot.lvc}")
+        stage.note(ROW.format(snapshot.id, cause, describe_kind(snapshot, index_snapshots(snapshots))))
+    taken = {snapshot.lvc: (snapshot.kind, snapshot.reason, snapshot.dirty_pages) for snapshot in snapshots}
     step.add_check(
         "a small write gives an incremental snapshot of one page",
         taken.get(small_write.lvc) == ("incremental", "requested", 1),
