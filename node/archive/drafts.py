@@ -23,7 +23,7 @@ import numpy as np
 import zstandard
 
 from lastgood_server.node.archive import blocks
-from lastgood_server.node.archive.blocks import Block, BlockRun, EncodedBlock
+from lastgood_server.node.archive.blocks import Block, BlockRun, EncodedBlock, ExtensibleBlock
 from lastgood_server.node.archive.deltas import CorruptDelta
 from lastgood_server.node.archive.records import (
     AT_MS,
@@ -89,14 +89,15 @@ class RunDraft(NamedTuple):
 
 
 def encode_drafts(
-    drafts: Sequence[RunDraft], compressor: zstandard.ZstdCompressor, after: Block | None = None
+    drafts: Sequence[RunDraft], compressor: zstandard.ZstdCompressor, after: ExtensibleBlock | None = None
 ) -> EncodedBlock:
     """Encodes runs of the same tier as one block, which begins with the runs of `after`."""
     stored_runs = [
         BlockRun(run.uid, run.base_lvc, len(records.metadata), epoch, state) for run, epoch, state, records in drafts
     ]
     changes = concatenate([draft.records for draft in drafts if draft.records is not NO_RECORDS])
-    return blocks.encode(stored_runs, changes, compressor, after)
+    encode = blocks.encode if after is None else after.encode_with
+    return encode(stored_runs, changes, compressor)
 
 
 def make_draft(
