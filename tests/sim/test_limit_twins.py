@@ -20,7 +20,10 @@ from tests.sim.twins.limits import Limits, draw_limits
 from tests.sim.twins.node import TwinNode
 from tests.tiers import slow_after
 
-REGRESSION_SEEDS = {332, 553}  # undos whose counts of later changes are upper bounds
+REGRESSION_SEEDS = {
+    *(332, 553),  # undos whose counts of later changes are upper bounds
+    977,  # the author of a deletion is no longer known
+}
 SEEDS = sorted({*range(int(os.environ.get("SEEDS", 300))), *REGRESSION_SEEDS})
 
 

@@ -102,7 +102,12 @@ def changes(reference: Changes, limited: Changes, *, may_omit_rows: bool = False
         if not (may_omit_rows or _mentions_purge(limited)):
             yield "number of rows"
     elif expected == actual and not admitted_names and not may_omit_rows:
-        yield from _authors(reference.authors, limited.authors, limited.count)
+        # An author whose count is 0 has only deleted spaces.
+        expected_authors, actual_authors = (
+            [row for row in answer.authors if row.count or not limited.deleted_by_unknown]
+            for answer in (reference, limited)
+        )
+        yield from _authors(expected_authors, actual_authors, limited.count)
         for expected_row, row in zip(reference.spaces, limited.spaces, strict=True):
             if row.changes != expected_row.changes and (row.changes or not row.more):
                 yield f"differences of {row.space}"
