@@ -23,6 +23,7 @@ from tests.tiers import slow_after
 REGRESSION_SEEDS = {
     *(332, 553),  # undos whose counts of later changes are upper bounds
     977,  # the author of a deletion is no longer known
+    1153,  # an undo reinstates the changes that a forgotten rollback had discarded
 }
 SEEDS = sorted({*range(int(os.environ.get("SEEDS", 300))), *REGRESSION_SEEDS})
 
