@@ -63,15 +63,13 @@ def current_caller() -> Caller:
     return weakref.ref(task or threading.current_thread())
 
 
-def _reference_count(entry: tuple[Any, ...]) -> int:
+def _unused_reference_count() -> int:
+    """Returns the reference count of an object that only its entry references."""
+    entry: tuple[Any, ...] = ([],)
     return getrefcount(entry[0])
 
 
-_UNUSED_REFERENCE_COUNT: Final = _reference_count(([],))  # that of an object which only its entry references
-
-
-def _is_unused(entry: _Entry) -> bool:
-    return _reference_count(entry) <= _UNUSED_REFERENCE_COUNT
+_UNUSED_REFERENCE_COUNT: Final = _unused_reference_count()
 
 
 class _RecentObjects:
@@ -88,21 +86,17 @@ class _RecentObjects:
         """Frees a discarded state before the next is decoded. Otherwise their number would trigger a collection."""
         key = self.newest_key
         entry = self.entries.get(key)
-        if entry is not None and _is_unused(entry):
-            self._release_unused(key, entry)
+        if entry is not None and getrefcount(entry[0]) <= _UNUSED_REFERENCE_COUNT:
+            self.entries.pop(key, None)
+            entry[1].forget_id(key)
             self.bytes_until_sweep += entry[3] + ENTRY_BYTES
-
-    def _release_unused(self, key: int, entry: _Entry) -> None:
-        self.entries.pop(key, None)
-        entry[1].forget_id(key)
 
     def sweep(self) -> None:
         kept_count = 0
         kept_bytes = 0
         for key, entry in reversed(self.entries.copy().items()):
-            if _is_unused(entry):
-                self._release_unused(key, entry)
-            elif kept_count < OBJECTS_MAX and kept_bytes + entry[3] <= BYTES_MAX:
+            is_in_use = getrefcount(entry[0]) > _UNUSED_REFERENCE_COUNT
+            if is_in_use and kept_count < OBJECTS_MAX and kept_bytes + entry[3] <= BYTES_MAX:
                 kept_count += 1
                 kept_bytes += entry[3]
             else:
