@@ -133,18 +133,19 @@ class HandleHistory:
             self._record_version()
         default = None
         if is_default and type(value) not in _SHARED_TYPES:
-            default = self._default_of(value) or _Default(_digest(value))
+            _, known_default = self._origin_of(value)
+            default = known_default or _Default(_digest(value))
         self._remember(value, size_bytes, caller, self._event_number, default)
 
     def detect_modified_default(self, value: object) -> None:
         """Must be called when a save encodes `value`."""
-        default = self._default_of(value)
+        _, default = self._origin_of(value)
         if default is not None and not default.is_modified:
             default.is_modified = _digest(value) != default.loaded_digest
 
     def record_save(self, value: object, size_bytes: int, caller: Caller) -> None:
-        is_loaded = self._event_number_of(value) is not None
-        default = self._default_of(value)
+        loaded_event_number, default = self._origin_of(value)
+        is_loaded = loaded_event_number is not None
         if is_loaded:
             self._record_event(caller)
         self._record_version()
@@ -153,11 +154,11 @@ class HandleHistory:
 
     def is_outdated(self, value: object, caller: Caller) -> bool:
         """Returns whether saving `value` would certainly discard what another caller has saved or loaded since."""
-        event_number = self._event_number_of(value)
+        event_number, default = self._origin_of(value)
         last_event_by_others = self._last_event_by_others if caller is self._last_caller else self._event_number
         if event_number is None or event_number >= last_event_by_others:
             return False
-        return self._default_of(value) is None or caller() not in self._informed_callers
+        return default is None or caller() not in self._informed_callers
 
     def is_latest(self, value: object) -> bool:
         """Returns whether `value` was loaded or saved as the handle's latest version."""
@@ -174,17 +175,16 @@ class HandleHistory:
         if self._latest_id == object_id:
             self._latest_id = 0
 
-    def _event_number_of(self, value: object) -> int | None:
-        """Returns the event number at which `value` was last loaded or saved, or None unless it counts as loaded."""
+    def _origin_of(self, value: object) -> tuple[int | None, _Default | None]:
+        """Returns the event number at which `value` was last loaded or saved, and its record if it is a default.
+
+        The number is None unless the value counts as loaded.
+        """
         entry = recent_objects.entries.get(id(value))
         if entry is None or entry[1] is not self:
-            return None
+            return None, None
         default = entry[5]
-        return entry[2] if default is None or default.is_modified else None
-
-    def _default_of(self, value: object) -> _Default | None:
-        entry = recent_objects.entries.get(id(value))
-        return entry[5] if entry is not None and entry[1] is self else None
+        return entry[2] if default is None or default.is_modified else None, default
 
     def _record_event(self, caller: Caller) -> None:
         if caller is not self._last_caller:
