@@ -1,4 +1,4 @@
-"""The last step of `demo --keep`. It creates the spaces that the README's "Everyday use" refers to."""
+"""The last step of `demo --keep`. It creates the spaces that the end of the tutorial refers to."""
 
 from __future__ import annotations
 

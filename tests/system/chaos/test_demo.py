@@ -21,7 +21,7 @@ from tests.waiting import until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 DEMO = [sys.executable, "-m", "lastgood_server.tools.cli.main", "demo"]
-README = Path(__file__).resolve().parents[3] / "README.md"
+DOCS = Path(__file__).resolve().parents[3] / "docs"
 
 
 @pytest.fixture
@@ -53,9 +53,9 @@ def test_demo_accepts_any_input_file_ignores_settings_and_reports_its_checks_as_
     assert "".join(cluster.endpoints) == "".join(document["endpoints"])
 
 
-def everyday_use(language):
-    """Returns the lines of the README's block in this language under "Everyday use"."""
-    section = README.read_text(encoding="utf-8").partition("\n## Everyday use\n")[2].partition("\n## ")[0]
+def documented_lines(page, heading, language):
+    """Returns the lines of the block in this language under a heading of the manual."""
+    section = (DOCS / page).read_text(encoding="utf-8").partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
     [block] = re.findall(rf"^```{language}\n(.*?)^```$", section, re.M | re.S)
     return block.splitlines()
 
@@ -70,7 +70,7 @@ def run_in_shell(command, directory):
     return done.stdout
 
 
-def send_readme_request(url, line):
+def send_documented_request(url, line):
     """Sends a request such as `POST /v1/rollbacks {…}`. Raises HTTPError unless it succeeds."""
     method, path, *body = line.split(maxsplit=2)
     data = body[0].encode() if body else None
@@ -80,7 +80,7 @@ def send_readme_request(url, line):
 
 @pytest.mark.skipif(shutil.which("curl") is None, reason="curl is not installed")
 @pytest.mark.timeout(900)
-def test_everyday_use_in_the_readme_works_after_keep(scratch):
+def test_everyday_commands_and_requests_work_after_keep(scratch):
     output = run_in_shell("lastgood demo --keep", scratch)
     cluster = LocalCluster(next(scratch.glob("lastgood-demo-*/cluster")))
     assert [line for line in output.splitlines() if len(line) > 80 and str(scratch) not in line] == []
@@ -91,12 +91,13 @@ def test_everyday_use_in_the_readme_works_after_keep(scratch):
 
     investigate, _, stop = re.findall(r"^  (lastgood .*)", output, re.M)
     assert re.search(r"gold +became negative +4 ", run_in_shell(investigate, scratch))
-    shown = "".join(run_in_shell(command, scratch) for command in everyday_use("sh"))
+    commands = documented_lines("tutorial.md", "Explore a larger incident", "sh")
+    shown = "".join(run_in_shell(command, scratch) for command in commands)
     assert "64 changes by 'game 2.4.0' in 12 of 12 spaces" in shown
     assert "gold: -1 → 17" in shown
     assert "gold rolled back in 4 spaces" in shown
-    for line in everyday_use("text"):
-        send_readme_request(cluster.endpoints[0], line)
+    for line in documented_lines("http.md", "Common requests", "text"):
+        send_documented_request(cluster.endpoints[0], line)
     run_in_shell(stop, scratch)
     assert cluster.running() == []
 

@@ -3,9 +3,11 @@
 The pages run in reading order on one cluster, so each page sees the spaces that earlier pages created.
 
 A `python` or `yaml` block that begins with a file name defines that file, and one that begins with a path quotes a file
-in the repository. The comment after a `print` call must begin with its output. In a `console` block, lines that begin
-with `$ ` are run, and the other lines are their expected output, in which `…` matches anything. Commands in `sh` blocks
-and inline code are only parsed, to check that the command and its options exist.
+in the repository. The comment after a `print` call must begin with its output. A `console` block is a transcript: lines
+that begin with `$ ` are run on a terminal, and the other lines are their complete output. Commands in `sh` blocks and
+inline code are only parsed, to check that the command and its options exist.
+
+With RECORD_MANUAL=1, a page whose transcripts differ from the real output is rewritten instead of failing.
 """
 
 from __future__ import annotations
@@ -22,19 +24,26 @@ import shlex
 import subprocess
 import sys
 import tomllib
-from collections.abc import Iterator
-from contextlib import redirect_stdout
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing, redirect_stdout
 from pathlib import Path
-from typing import Any, NamedTuple
+from tempfile import TemporaryDirectory
+from typing import Any
+from unittest.mock import patch
 
 import click
 import pytest
 
 import lastgood
+from lastgood import testing
 from lastgood.testing import TestCluster
 from lastgood_server.cluster.config import load_config
 from lastgood_server.tools.cli.main import cli
 from lastgood_server.tools.cli.reference import OMITTED_METHODS
+from lastgood_server.tools.local import LocalCluster
+from lastgood_server.tools.localfiles import record_last_cluster
+from tests.system.shell import Shell
+from tests.system.transcripts import Step, first_difference, parse_steps, with_outputs, without_incidental_lines
 from tests.tiers import slow_after
 
 pytestmark = pytest.mark.cluster
@@ -49,11 +58,8 @@ SHOWN = re.compile(r"^ *print\(.*\)  # (.*)$", re.M)
 ENDPOINTS = re.compile(r"http://127\.0\.0\.1:780\d(?:,http://127\.0\.0\.1:780\d)*")
 NAMED = re.compile(r"`((?:lastgood (?!v?\d)|make )[^`\n]+)`")  # not the contexts of digests
 PLACEHOLDER = re.compile(r"…|\.\.\.")
-
-
-class Step(NamedTuple):
-    command: str
-    shown: str  # empty: what it prints is not said
+IS_RECORDING = os.environ.get("RECORD_MANUAL") == "1"
+DOCUMENTED_HOME = "/home/annette"  # as long as the real one, so that lines wrap in the same places
 
 
 def blocks(page: Path, language: str) -> list[str]:
@@ -114,29 +120,16 @@ def as_said(source: str, shown: str) -> bool:
     return len(said) == len(lines) and all(one.startswith(line) for one, line in zip(said, lines, strict=True))
 
 
-async def run_python(
-    page: Path, lastgood_cluster: TestCluster, lastgood_space: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    if any("import django" in block for block in blocks(page, "python")):
-        pytest.importorskip("django")
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.syspath_prepend(tmp_path)
-    monkeypatch.setenv("DJANGO_ALLOW_ASYNC_UNSAFE", "1")  # blocks run on a loop, for those that await
-    names: dict[str, Any] = {"__name__": "__main__"}
-    for block in blocks(page, "python"):
-        source = ENDPOINTS.sub(",".join(lastgood_cluster.endpoints), block).replace("/var/tmp/", f"{tmp_path}/")
-        source = source.replace("lastgood://127.0.0.1:7801", lastgood_cluster.endpoints[0].replace("http", "lastgood"))
-        if name := FILE.match(block):
-            (tmp_path / name[1]).write_text(source)
-            continue
-        if path := QUOTED.match(block):
-            assert block.partition("\n")[2] in (ROOT / path[1]).read_text(encoding="utf-8")
-            continue
+async def run_python(block: str, names: dict[str, Any], cluster: TestCluster, directory: Path) -> None:
+    source = ENDPOINTS.sub(",".join(cluster.endpoints), block).replace("/var/tmp/", f"{directory}/")
+    source = source.replace("lastgood://127.0.0.1:7801", cluster.endpoints[0].replace("http", "lastgood"))
+    if name := FILE.match(block):
+        (directory / name[1]).write_text(source)
+    elif path := QUOTED.match(block):
+        assert block.partition("\n")[2] in (ROOT / path[1]).read_text(encoding="utf-8")
+    else:
         shown = await run(source, names)
-        assert as_said(source, shown), f"{page} printed:\n{shown}"
-    if "test_my_room" in names:
-        names["test_my_room"](lastgood_space)
-        await names["test_my_service"](lastgood_cluster)
+        assert as_said(source, shown), f"{source}\nprinted:\n{shown}"
 
 
 def test_wrong_output_comment_is_detected() -> None:
@@ -147,63 +140,100 @@ def test_wrong_output_comment_is_detected() -> None:
 
 
 # ------------------------------------------------------------ sessions in a shell
-def steps(text: str) -> Iterator[Step]:
-    for part in re.split(r"^\$ ", text, flags=re.M)[1:]:
-        command, _, shown = re.sub(r"\\\n", "", part).partition("\n")
-        yield Step(command, shown.strip())
+def open_shell(cluster: TestCluster, home: Path) -> Shell:
+    """Opens a shell in which `cluster` is the cluster of `lastgood up`."""
+    (home / ".local/state").mkdir(parents=True)
+    (home / ".local/state/lastgood").symlink_to(cluster.folder)
+    with patch.dict(os.environ, XDG_STATE_HOME=str(home / ".local/state")):
+        record_last_cluster(home / ".local/state/lastgood")
+    environ = {name: value for name, value in os.environ.items() if not name.startswith(("LASTGOOD_", "XDG_"))}
+    environ |= {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}", "HOME": str(home), "TZ": "UTC"}
+    return Shell(home, environ)
 
 
-def matches(said: str, shown: str) -> bool:
-    pattern = ".*".join(re.escape(piece) for piece in said.split("…"))
-    return re.fullmatch(pattern, shown.strip(), re.S) is not None
+def run_transcript(block: str, shell: Shell, cluster: TestCluster, home: Path) -> list[Step]:
+    """Returns the steps with their real output, in which the addresses and paths are those of the manual."""
+    addresses = {f"127.0.0.1:780{n}": url.removeprefix("http://") for n, url in enumerate(cluster.endpoints, 1)}
+    paths = {DOCUMENTED_HOME: str(home), f"{DOCUMENTED_HOME}/.local/state/lastgood": str(cluster.folder)}
+    steps = []
+    for step in parse_steps(block):
+        command = step.command
+        for documented, real in addresses.items():
+            command = command.replace(documented, real)
+        output, status = shell.run(command)
+        assert status == 0, f"$ {command}\n{output}"
+        for documented, real in (addresses | paths).items():
+            output = output.replace(real, documented)
+        steps.append(Step(step.command, without_incidental_lines(output)))
+    return steps
 
 
-def run_sessions(page: Path, lastgood_cluster: TestCluster, tmp_path: Path) -> None:
-    """All sessions of a page in one shell, so that later ones go on from what earlier ones did."""
-    session = "".join(blocks(page, "console"))
-    for block in blocks(page, "yaml") + blocks(page, "python"):
-        if name := FILE.match(block):
-            (tmp_path / name[1]).write_text(block)
-    for number, url in enumerate(lastgood_cluster.endpoints, 1):
-        session = session.replace(f"127.0.0.1:780{number}", url.removeprefix("http://"))
-    (tmp_path / "lastgood").symlink_to(lastgood_cluster.folder)  # where `lastgood up` and `down` look for the cluster
-    environ = {
-        **os.environ,
-        "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
-        "XDG_STATE_HOME": str(tmp_path),
-        "LASTGOOD_ENDPOINTS": ",".join(lastgood_cluster.endpoints),
-    }
-    said = list(steps(session))
-    script = "".join(f"{step.command}\nprintf '\\n<%s>\\n' $?\n" for step in said)
-    done = subprocess.run(
-        ["bash", "-c", script], cwd=tmp_path, env=environ, capture_output=True, text=True, timeout=300, check=False
-    )
-    found = re.findall(r"(.*?)\n<(\d+)>\n", done.stdout, re.S)
-    assert len(found) == len(said), done.stderr
-    for step, (shown, status) in zip(said, found, strict=True):
-        right = matches(step.shown, shown) if step.shown else status == "0"
-        assert right, f"{page}\n$ {step.command}\n{shown}\n(exit {status})\n{done.stderr}"
-    lastgood_cluster.start()
+def check_transcripts(page: Path, actual_steps: list[Step]) -> None:
+    documented_steps = parse_steps("".join(blocks(page, "console")))
+    index = first_difference(documented_steps, actual_steps)
+    if index is None:
+        return
+    if IS_RECORDING:
+        page.write_text(with_outputs(page.read_text(encoding="utf-8"), actual_steps), encoding="utf-8")
+        return
+    command, documented_output = documented_steps[index]
+    pytest.fail(f"{page}\n$ {command}\n{documented_output}\nbut the terminal showed:\n{actual_steps[index].output}")
 
 
-def test_wrong_console_output_is_detected() -> None:
-    assert list(steps("$ a \\\n  b\n1\n2\n$ c\n")) == [Step("a   b", "1\n2"), Step("c", "")]
-    assert matches('{"lvc":1,"tx_id":"…"}', '{"lvc":1,"tx_id":"20-0"}\n')
-    assert not matches('{"lvc":1,"tx_id":"…"}', '{"lvc":2,"tx_id":"20-0"}\n')
+def test_transcripts_hide_no_output() -> None:
+    steps = [step for page in PAGES for step in parse_steps("".join(blocks(page, "console")))]
+    assert [step.command for step in steps if re.search(r"> */dev/null", step.command)] == []
 
 
 # ------------------------------------------------------------ one page after the other
-def languages(page: Path) -> list[str]:
-    """Kinds of the page's examples that can be run, in the order in which they first appear."""
-    kinds = (kind for kind, _ in BLOCK.findall(page.read_text(encoding="utf-8")))
-    return [kind for kind in dict.fromkeys(kinds) if kind in ("python", "console")]
+@pytest.fixture(scope="module", autouse=True)
+def default_ports_when_recording() -> Iterator[None]:
+    """The width of an address affects the layout of tables and wrapped lines."""
+    with pytest.MonkeyPatch.context() as monkeypatch:
+        if IS_RECORDING:
+            monkeypatch.setattr(testing, "_free_port_options", list)
+        yield
+
+
+@pytest.fixture(scope="module", autouse=True)
+def new_home() -> Iterator[Callable[[], Path]]:
+    """Creates directories with short paths. As an automatic fixture, it outlives the nodes that are started in them."""
+    with ExitStack() as stack:
+        yield lambda: Path(stack.enter_context(TemporaryDirectory(prefix="", dir="/tmp")))
+
+
+async def run_page(page: Path, cluster: TestCluster, home: Path, monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]:
+    """Runs the examples of a page in order, in one shell and one Python namespace. Returns that namespace."""
+    if any("import django" in block for block in blocks(page, "python")):
+        pytest.importorskip("django")
+    monkeypatch.chdir(home)
+    monkeypatch.syspath_prepend(home)
+    monkeypatch.setenv("DJANGO_ALLOW_ASYNC_UNSAFE", "1")  # all blocks run on an event loop
+    if "".join(blocks(page, "console")).startswith("$ lastgood up"):
+        await asyncio.to_thread(LocalCluster(cluster.folder).stop)
+    elif len(LocalCluster(cluster.folder).running()) < len(cluster.endpoints):
+        await asyncio.to_thread(cluster.start)
+
+    names: dict[str, Any] = {"__name__": "__main__"}
+    steps: list[Step] = []
+    with closing(open_shell(cluster, home)) as shell:
+        for language, block in BLOCK.findall(page.read_text(encoding="utf-8")):
+            if language == "python":
+                await run_python(block, names, cluster, home)
+            elif language == "console":
+                steps += await asyncio.to_thread(run_transcript, block, shell, cluster, home)
+            elif language == "yaml" and (name := FILE.match(block)):
+                (home / name[1]).write_text(block)
+    check_transcripts(page, steps)
+    return names
 
 
 def reading_order() -> list[Path]:
     """Pages with examples: the README, those of the manual as its index lists them, then all others."""
     index = (ROOT / "docs/README.md").read_text(encoding="utf-8")
     listed = [(ROOT / "docs" / name).resolve() for name in re.findall(r"\]\(([^)#]+)", index)]
-    return [page for page in dict.fromkeys([ROOT / "README.md", *listed, *PAGES]) if languages(page)]
+    pages = dict.fromkeys([ROOT / "README.md", *listed, *PAGES])
+    return [page for page in pages if blocks(page, "python") or blocks(page, "console")]
 
 
 @pytest.fixture(scope="module")
@@ -214,22 +244,18 @@ def unread() -> list[Path]:
 
 @pytest.mark.parametrize("page", slow_after(1, reading_order()), ids=lambda page: str(page.relative_to(ROOT)))
 async def test_examples_run_in_reading_order(
-    page: Path,
-    unread: list[Path],
-    lastgood_cluster: TestCluster,
-    lastgood_space: Any,
-    tmp_path_factory: pytest.TempPathFactory,
+    page: Path, unread: list[Path], lastgood_cluster: TestCluster, new_home: Callable[[], Path]
 ) -> None:
     """If only one page is selected, the preceding pages run first."""
     while page in unread:
         current = unread.pop(0)
-        for language in languages(current):
-            directory = tmp_path_factory.mktemp(current.stem)
-            if language == "console":
-                await asyncio.to_thread(run_sessions, current, lastgood_cluster, directory)
-                continue
-            with pytest.MonkeyPatch.context() as monkeypatch:
-                await run_python(current, lastgood_cluster, lastgood_space, directory, monkeypatch)
+        with pytest.MonkeyPatch.context() as monkeypatch:
+            names = await run_page(current, lastgood_cluster, new_home(), monkeypatch)
+        if "test_my_room" in names:
+            with lastgood.sync.connect(lastgood_cluster.endpoints) as store:
+                space = store.space("test-my-room", create=True)
+                names["test_my_room"](space)
+            await names["test_my_service"](lastgood_cluster)
 
 
 def test_repair_script_handles_a_room_created_during_the_incident() -> None:
@@ -300,7 +326,7 @@ def test_unknown_commands_are_detected() -> None:
 def test_guides_use_no_older_spellings() -> None:
     older_spelling = re.compile(
         r"lastgood (?:state (?:show|set|list|diff)|space delete|backup run)\b"
-        r"|changed_by|rollback_dry_run|lvc:[1-9N]|[ =\"`]@(?!before-rollback-|v1\")\w"  # the exceptions are output
+        r"|changed_by|rollback_dry_run|lvc:[1-9N]|(?<!\"to\":)[ =\"`]@(?!before-rollback-)\w"  # output is exempt
     )
     guides = [ROOT / "README.md", *(ROOT / "docs").glob("*.md"), *(ROOT / "examples").glob("*/README.md")]
     guides.remove(ROOT / "docs/older-releases.md")  # the page that lists these spellings
