@@ -57,7 +57,10 @@ class Incident:
         states = {name: {"gold": 900, "map": "x" * size} for name, size in sizes.items()}
         for name, state in states.items():
             good.space(name, create=True, policy={"undo_bytes": 1}).save(state)
-        since = self.skip(good, 120)
+        # No period of the archive may end during the deploy. A short remainder would be joined with later changes,
+        # and then be retained as long as those.
+        since = self.skip(good, 120 + (20 - good.when(timedelta()).second) % 60)
+        time.sleep(1.5)  # the archive ends the overdue period at its next tick
         with self.connect("game 1.1") as bad:
             for store, price in [(good, 5), (good, 0), (bad, 7)] * 4 + [(good, 0)]:
                 for name, state in states.items():
