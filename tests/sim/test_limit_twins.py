@@ -24,6 +24,8 @@ REGRESSION_SEEDS = {
     *(332, 553),  # undos whose counts of later changes are upper bounds
     977,  # the author of a deletion is no longer known
     1153,  # an undo reinstates the changes that a forgotten rollback had discarded
+    1801,  # the authors of an upper bound include those of forgotten rollbacks
+    1980,  # the oldest deletion of a space is no longer recorded
 }
 SEEDS = sorted({*range(int(os.environ.get("SEEDS", 300))), *REGRESSION_SEEDS})
 

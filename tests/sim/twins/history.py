@@ -40,6 +40,11 @@ class _Diverged(Exception):
     """The limited node has admitted a different result of a change, so later answers cannot be compared."""
 
 
+def _describe(answer: Any) -> str:
+    """Shows all fields, which the `repr` of a result does not."""
+    return repr(msgspec.structs.asdict(answer) if isinstance(answer, msgspec.Struct) else answer)
+
+
 def _is_refusal(answer: Any) -> bool:
     return isinstance(answer, lastgood.LastgoodError)
 
@@ -124,7 +129,7 @@ class TwinHistory:
 
     def _require(self, differences: Iterator[str], kind: str, *answers: Any) -> None:
         if unadmitted := sorted(differences):
-            lines = [*self.trace, f"tiny limits: {self.limited.limits.names}", *map(repr, answers)]
+            lines = [*self.trace, f"tiny limits: {self.limited.limits.names}", *map(_describe, answers)]
             raise AssertionError("\n".join([f"{kind} differs silently in: {', '.join(unadmitted)}", *lines]))
 
     def _compare(self, kind: str, rule: Rule, expected: Any, actual: Any) -> bool:

@@ -152,7 +152,7 @@ def rollback_of_many(reference: SpacesRolledBack, limited: SpacesRolledBack) -> 
     yield from _differing_fields(reference, limited, "made", "restored", "deleted")
     counts = (reference.changed, reference.writes), (limited.changed, limited.writes)
     is_upper_bound = limited.at_most and limited.changed >= reference.changed and limited.writes >= reference.writes
-    if counts[0] == counts[1]:
+    if counts[0] == counts[1] and not limited.at_most:
         yield from _authors(reference.authors or [], limited.authors or [], limited.writes)
     elif not (is_upper_bound or reference.at_most):
         yield "counts"
