@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections import deque
 from collections.abc import AsyncIterator
 from contextlib import suppress
@@ -11,12 +12,17 @@ import click
 import msgspec
 
 import lastgood
+from lastgood.memento.placing import has_state_magic
+from lastgood.repair.outcome import Leave
+from lastgood.repair.saved import SavedState
 from lastgood_server.tools.cli.argument_types import NON_NEGATIVE, SPACE, Integer
 from lastgood_server.tools.cli.client import Client, client_options
 from lastgood_server.tools.cli.output import Cell, Output, format_count, format_moment, omit_today, size_text
 
 QUOTED_CHARS_MAX: Final = 22  # so that the table fits into 80 columns
 UTF8_CHAR_BYTES_MAX: Final = 4
+DECODED_BYTES_MAX: Final = 4_096  # a save replaces a larger state only in part
+PART_OF_STATE: Final = "part of a saved state"
 _SHORT_ESCAPES: Final = {'"': '\\"', "\\": "\\\\", "\n": "\\n", "\r": "\\r", "\t": "\\t"}
 
 
@@ -49,7 +55,7 @@ def wal(client: Client, space: str, from_seq: int, from_lvc: int, limit: int | N
 
     described_records = client.run_on_space(space, read_records)
     if client.out.terminal:
-        _print_terminal_table(client.out, described_records)
+        _print_terminal_table(client.out, space, described_records)
     elif not client.out.as_json:
         columns = "seq=log_seq kind lvc epoch offset length tx=tx_id at by program address"
         client.out.show([record for record, _ in described_records], columns, length=size_text)
@@ -62,7 +68,7 @@ async def _newest_records(handle: lastgood.Space, count: int) -> AsyncIterator[l
     with suppress(lastgood.Gone):
         async for record in handle.wal(from_lvc=newest_lvc, limit=1):
             from_seq = max(0, record.log_seq - count + 1)
-    records: deque[lastgood.WalRecord] = deque(maxlen=count)
+    records: deque[lastgood.WalRecord] = deque(maxlen=min(count, sys.maxsize))
     async for record in handle.wal(from_seq):
         if record.lvc > newest_lvc and len(records) == count:
             break
@@ -71,7 +77,7 @@ async def _newest_records(handle: lastgood.Space, count: int) -> AsyncIterator[l
         yield record
 
 
-def _print_terminal_table(out: Output, described_records: list[tuple[lastgood.WalRecord, str]]) -> None:
+def _print_terminal_table(out: Output, space: str, described_records: list[tuple[lastgood.WalRecord, str]]) -> None:
     if not described_records:
         out.say("no records in the undo log")
         return
@@ -82,20 +88,34 @@ def _print_terminal_table(out: Output, described_records: list[tuple[lastgood.Wa
         author = " ".join(filter(None, [record.program, record.by and f"({record.by})"]))
         rows.append([record.lvc, offset, length, replaced, time, author or None])
     out.table(["version", "offset", "length", "before", "at", "by"], rows)
+    if any(replaced == PART_OF_STATE for _, replaced in described_records):
+        out.say(f"to see the values that each save changed: lastgood log {space}")
 
 
 def _describe_replaced(record: lastgood.WalRecord) -> str:
     if record.kind == "rollback":
         return f"rollback to version {record.to_lvc}"
     if record.kind == "size" and record.size_before == record.offset:
-        return "size unchanged"
+        return f"size set to {record.offset or 0:,}"  # a write of the same version may already have extended it
     if record.kind == "size":
         return f"size {record.size_before or 0:,} → {record.offset or 0:,}"
     if not record.before:
         return "nothing (appended)"
     if not record.before.strip(b"\0"):
         return format_count(len(record.before), "zero byte")
+    if record.offset == 0 and has_state_magic(record.before):
+        return describe_state(record.before)
     return quote_bytes(record.before)
+
+
+def describe_state(content: bytes) -> str:
+    """Returns the beginning of a saved state as JSON, because its bytes begin with a header that says nothing."""
+    if len(content) <= DECODED_BYTES_MAX:
+        with suppress(Leave, RecursionError):
+            characters = SavedState(content).json.decode()
+            text = "".join(character if character.isprintable() else _escape(character) for character in characters)
+            return text if len(text) <= QUOTED_CHARS_MAX + 2 else f"{text[: QUOTED_CHARS_MAX + 2]}…"
+    return PART_OF_STATE
 
 
 def quote_bytes(data: bytes) -> str:
