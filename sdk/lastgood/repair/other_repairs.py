@@ -47,7 +47,7 @@ class OtherRepairs:
                 entry = await _find_entry(name, other_record, space, info)
                 if entry is None or entry.period != period:
                     continue
-                is_repeated = _is_same_change(entry, old, SavedState(bytes(new)))
+                is_repeated = _would_repeat(entry, old, SavedState(bytes(new)))
                 if is_repeated:
                     await check_not_reverted(space, info, entry)
             except (Leave, OutsideWindow):  # it may have been reverted, or its outcome is unknown
@@ -107,10 +107,15 @@ async def _find_entry(
     return entry if entry.uid == info.uid else None
 
 
-def _is_same_change(entry: record.Repaired, old: SavedState, new: SavedState) -> bool:
+def _would_repeat(entry: record.Repaired, old: SavedState, new: SavedState) -> bool:
+    """Returns whether the change from `old` to `new` is the recorded one, and would be applied on top of it."""
     if not entry.states:
         return False
-    recorded_changes = _changes_by_path(*map(SavedState, record.unpack_states(entry.states)))
+    damaged, repaired = map(SavedState, record.unpack_states(entry.states))
+    recorded_changes = _changes_by_path(damaged, repaired)
+    # If all repaired fields have their damaged values again, the damage may have recurred, even in a conditional space.
+    if recorded_changes.keys().isdisjoint(_changes_by_path(damaged, old)):
+        return False
     planned_changes = _changes_by_path(old, new)
     return recorded_changes.keys() == planned_changes.keys() and all(
         _is_same_difference(change, planned_changes[path]) for path, change in recorded_changes.items()

@@ -61,6 +61,19 @@ async def test_change_that_no_longer_holds_is_made_again(scene, is_undone):
     assert not (is_undone and report.warnings)
 
 
+@pytest.mark.parametrize("is_conditional", [False, True])
+async def test_damage_that_recurs_is_repaired_again(scene, is_conditional):
+    def reset_gold(case):
+        return case["now"] | {"gold": 10}
+
+    scene.how["until"] = None
+    await scene.rooms[0].set_policy({"conditional": is_conditional})
+    await run_trial(scene, reset_gold)
+    await scene.earn(scene.rooms[0], 90)
+    report = await scene.repair(reset_gold)
+    assert (report.left, len(report.warnings), await scene.gold()) == ({}, 1, [10, 10])
+
+
 async def test_same_change_for_another_period_is_made(scene):
     await run_trial(scene)
     report = await scene.repair(since=scene.how["since"], until=await scene.moment(), function=deduct_90)
