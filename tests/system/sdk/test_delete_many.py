@@ -260,6 +260,7 @@ def test_interrupted_command_reports_its_deletions_and_can_be_repeated(store, us
         patch.setattr(command._ProgressPrinter, "__call__", fail_after_first_delete)
         done = user.invoke("delete", "--prefix", prefix)
     assert done.exit_code == (1 if is_ctrl_c else 3) and "run the command again" in done.stderr
+    assert "deleted under this prefix since then" in done.stderr
     remaining_count = len(remaining(store, prefix))
     assert len(done.stdout.splitlines()) == 3 * DELETES_IN_FLIGHT - remaining_count
     assert len(user.json("delete", "--prefix", prefix)["deleted"]) == remaining_count > 0

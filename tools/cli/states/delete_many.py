@@ -100,7 +100,9 @@ def _print_result(client: Client, prefix: str, result: SpacesDeleted) -> None:
     if result.restorable is not None and result.restorable < len(result.deleted):
         warn(f"{len(result.deleted) - result.restorable:,} of the deleted spaces cannot be restored")
     if result.since is not None:
-        introduction = "To restore them, with any that other clients deleted under this prefix in the same period:"
+        # The period of an incomplete deletion has no end, because deletes that were in flight may take effect later.
+        period = "since then" if result.until is None else "in the same period"
+        introduction = f"To restore them, with any that other clients deleted under this prefix {period}:"
         command = f"lastgood space restore --prefix {shell_quote(prefix)} --since {result.since}"
         if result.until is not None:
             command += f" --until {result.until}"
