@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import codecs
 import sys
-from collections.abc import Callable
-from functools import cache
 from typing import IO, Final
 
 import click
@@ -38,15 +36,11 @@ def read_state(file: IO[bytes], name: str) -> bytes:
     return decode_text(content).encode()
 
 
-def read_space_names(
-    file: IO[bytes], per_cluster_max: int = sys.maxsize, count_clusters: Callable[[], int] = lambda: 1
-) -> list[str]:
-    """Reads a `--names` file. Raises Failure as soon as it has more names than all clusters accept, or is too large.
+def read_space_names(file: IO[bytes], count_max: int = sys.maxsize) -> list[str]:
+    """Reads a `--names` file. Raises Failure as soon as it has more than `count_max` names, or is too large.
 
-    `count_clusters` is called only if the names are too many for one cluster.
     Accepts UTF-8 with or without a byte-order mark, and UTF-16 as Windows programs write it.
     """
-    count_clusters = cache(count_clusters)
     content = bytearray()
     bytes_max = NAMES_FIRST_READ_BYTES
     while True:
@@ -57,8 +51,7 @@ def read_space_names(
         names = content.decode("utf-16" if is_utf16 else "utf-8-sig", "replace").split()
         is_complete = len(content) <= bytes_max
         # The end of a part may be half of a character, which looks like one more name.
-        name_count = len(names) if is_complete else len(names) - 1
-        if name_count > per_cluster_max and name_count > (count_max := per_cluster_max * count_clusters()):
+        if len(names) > (count_max if is_complete else count_max + 1):
             raise Failure(
                 f"--names has more than {count_max:,} names, which is the limit; nothing was changed", code="too_large"
             )

@@ -15,7 +15,6 @@ import pytest
 from lastgood_server.tools.cli import inputs
 from lastgood_server.tools.cli.extensions.sql import sql, sqlscript
 from lastgood_server.tools.cli.nodes import diagnose
-from lastgood_server.tools.cli.rollbacks import rollback
 from tests.unit.tools.cli.conftest import Run
 
 MEMORY_BYTES_MAX = 1 << 30
@@ -92,18 +91,6 @@ def test_names_are_counted_before_the_whole_file_is_read(encoding, monkeypatch):
         with pytest.raises(inputs.Failure, match=f"more than {count_max} names"):
             inputs.read_space_names(file, count_max)
     assert file.tell() < 1_000
-
-
-@pytest.mark.parametrize(("cluster_count", "name_count", "code"), [(1, 2, 0), (1, 3, 1), (2, 4, 0), (2, 5, 1)])
-def test_limit_of_names_applies_to_each_cluster(run: Run, monkeypatch, cluster_count, name_count, code):
-    async def clusters_of(store):
-        return [store] * cluster_count
-
-    monkeypatch.setattr(rollback, "LISTED_MAX", 2)
-    monkeypatch.setattr(rollback, "clusters_of", clusters_of)
-    monkeypatch.setattr(rollback, "_roll_back_selected", lambda *_, **__: None)
-    result = run("rollback", "--names", "-", "--to", "good", input=b"cave\n" * name_count)
-    assert (result.code, f"more than {2 * cluster_count} names" in result.err) == (code, code == 1)
 
 
 def test_sql_names_a_lack_of_memory():
