@@ -162,8 +162,9 @@ async def test_count_of_changes_is_an_upper_bound_once_rollbacks_are_forgotten(l
     leader.one(ops.TakeSnapshotsOp(prefix="a", label="good"))
     for gold in range(3):
         leader.save("a1", {"gold": gold})
-        await leader.ask(to="@good")
-    leader.save("a1", {"gold": -1})
+        leader.one(ops.TakeSnapshotsOp(prefix="a", label=f"round-{gold}"))
+        leader.save("a1", {"gold": -1})
+        await leader.ask(to=f"@round-{gold}")
 
     of_prefix = await leader.ask(to="@good", dry_run=True)
     of_space = (await leader.answer(requests.PostRollback(space="a1", to="@good", dry_run=True))).body
@@ -171,3 +172,22 @@ async def test_count_of_changes_is_an_upper_bound_once_rollbacks_are_forgotten(l
 
     assert "discard at most" in of_prefix.advice and "discard at most" in of_space.advice
     assert "upper bound" in result.notice
+
+
+async def test_count_of_changes_after_all_forgotten_rollbacks_is_exact(leader, monkeypatch):
+    monkeypatch.setattr(count, "ROLLBACKS_MAX", 3)
+    create_with_gold(leader, "a1", 5)
+    leader.one(ops.TakeSnapshotsOp(prefix="a", label="good"))
+    for gold in range(5):
+        leader.save("a1", {"gold": gold})
+        await leader.ask(to="@good")
+    leader.one(ops.TakeSnapshotsOp(prefix="a", label="recent"))
+    leader.save("a1", {"gold": -1})
+
+    of_prefix = await leader.ask(to="@recent", dry_run=True)
+    of_field = await leader.ask(to="@recent", only="gold", dry_run=True)
+    of_space = (await leader.answer(requests.PostRollback(space="a1", to="@recent", dry_run=True))).body
+    result = (await leader.answer(requests.PostRollback(space="a1", to="@recent"))).body
+
+    assert all("discard 1 later change." in preview.advice for preview in (of_prefix, of_field, of_space))
+    assert result.undone == 1 and not result.notice
