@@ -11,7 +11,7 @@ import pytest
 
 from lastgood_server.cluster.sandbox import budget as budget_module
 from lastgood_server.cluster.sandbox.budget import SandboxBudget, Workload
-from lastgood_server.cluster.sandbox.process import MEMORY_BYTES_MAX, Sandbox, SandboxTaskError
+from lastgood_server.cluster.sandbox.process import MEMORY_BYTES_MAX, Sandbox, SandboxTaskError, SandboxTimeout
 from lastgood_server.cluster.telemetry.memory_usage import ControlGroup
 from tests.unit.cluster.sandbox.allocating import Allocate
 
@@ -32,8 +32,8 @@ class Container:
         self.budget = SandboxBudget(str(root), wait_s_max=120)
         self.sandboxes: list[Sandbox] = []
 
-    def sandbox(self, workload: Workload = Workload.BACKGROUND) -> Sandbox:
-        sandbox = Sandbox(seconds_max=120, module=Allocate.__module__, workload=workload, budget=self.budget)
+    def sandbox(self, workload: Workload = Workload.BACKGROUND, seconds_max: float = 120) -> Sandbox:
+        sandbox = Sandbox(seconds_max=seconds_max, module=Allocate.__module__, workload=workload, budget=self.budget)
         self.sandboxes.append(sandbox)
         return sandbox
 
@@ -97,6 +97,16 @@ async def test_task_may_use_the_whole_budget_including_that_of_idle_processes(co
     await idle.do(Allocate(1))
     assert await container.sandbox().do(Allocate(175)) == b"done"
     assert idle._process is None
+
+
+@pytest.mark.parametrize("failure", ["SystemError", "endless loop"])
+async def test_failed_allocation_without_memory_error_gets_a_larger_grant(container: Container, failure: str) -> None:
+    assert await container.sandbox(seconds_max=1).do(Allocate(130, failure=failure)) == b"done"
+
+
+async def test_endless_task_within_its_grant_times_out(container: Container) -> None:
+    with pytest.raises(SandboxTimeout):
+        await container.sandbox(seconds_max=0.2).do(Allocate(1, never_ends=True))
 
 
 async def test_grant_covers_the_nodes_copy_of_the_response(container: Container) -> None:
