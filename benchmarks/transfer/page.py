@@ -49,6 +49,12 @@ ROWS: Final[tuple[tuple[str, tuple[str | None, ...]], ...]] = (
 )
 
 
+def format_figure(figure: float) -> str:
+    """Returns three significant digits, without an exponent."""
+    rounded = float(f"{figure:.3g}")
+    return f"{rounded:,g}"
+
+
 def table(document: dict[str, Any]) -> Iterator[str]:
     """Markdown: a row for what users ask, a column for each store, and what it was measured on."""
     values, sizes = document["values"], {"size": document["size_mib"], "cut": document["cut_mib"]}
@@ -56,7 +62,7 @@ def table(document: dict[str, Any]) -> Iterator[str]:
     for told, names in ROWS:
         found = [values.get(name.format(**sizes)) if name else None for name in names]
         if any(found):
-            shown = " | ".join("–" if one is None else f"{one['median']:.3g}" for one in found)
+            shown = " | ".join("–" if one is None else format_figure(one["median"]) for one in found)
             yield f"| {told.format(**sizes)} | {shown} |"
     yield ""
     yield f"{provenance(document)}."
