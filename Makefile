@@ -26,7 +26,7 @@ INSTALL := deploy/install.py constraints.txt pyproject.toml
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo demo-svg test lint check sim chaos faults fuzz trust bench bench-transfer bench-hotupdate compose-partition damage example players up reference regenerate format wheels bom clean
+.PHONY: help setup demo demo-svg test lint check sim chaos faults fuzz trust bench bench-transfer bench-hotupdate compose-partition damage example players up reference regenerate record-release format wheels bom clean
 
 help:
 	@echo "Usage: make TARGET [VARIABLE=value ...]"
@@ -43,6 +43,7 @@ help:
 	@echo "  test               Test each guarantee (5 minutes)"
 	@echo "  reference          Regenerate the reference pages in docs/"
 	@echo "  regenerate         Regenerate the pages, unreleased golden files and data"
+	@echo "  record-release     Record this commit for the compatibility tests"
 	@echo "  docs               Build the manual as a searchable site"
 	@echo "  demo-svg           Record the demo for the README"
 	@echo "  wheels             Collect the wheels for an offline image build"
@@ -169,6 +170,10 @@ reference: setup
 regenerate: reference
 	@REGENERATE_GOLDEN=1 $(BIN)/python -m pytest -q $$(grep -rl --include='test_*.py' 'import assert_golden' tests)
 	@$(BIN)/python -m tests.compat.make_level
+
+# Records the current commit in tests/compat. CONTRIBUTING.md lists the steps of a release.
+record-release: setup
+	@$(BIN)/python -m tests.compat.record
 
 format: setup
 	@$(BIN)/ruff format . && $(BIN)/ruff check --fix .

@@ -22,6 +22,7 @@ from lastgood_server.node.log.levels import LEVEL
 from lastgood_server.node.rollback.fences import RECENT_FENCES_MAX
 from lastgood_server.tools.local import LocalCluster
 from tests.compat.releases import is_released
+from tests.compat.stored import make_portable
 
 SPACES = 1_030  # more than one snapshot names: each takes its own when it first changes
 SETTINGS = {
@@ -121,10 +122,7 @@ def main() -> None:
             facts = asyncio.run(fill(cluster.endpoints))
         finally:
             cluster.stop()
-        for written in (data / "cluster.json", *data.glob("n*/node.toml")):
-            written.write_text(written.read_text().replace(str(data), "@DATA@"))
-        for log in data.glob("n*/node.log"):
-            log.unlink()
+        make_portable(data)
         (Path(folder) / "facts.json").write_text(json.dumps(facts, indent=1))
         out.mkdir(exist_ok=True)
         with tarfile.open(out / "data.tar.xz", "w:xz", preset=9) as archive:

@@ -19,9 +19,7 @@ WHEELS: Final = {path.name.split("-")[1]: path for path in Path(__file__).parent
 VERSIONS: Final = sorted(WHEELS, key=lambda release: tuple(map(int, release.split("."))))
 LAST: Final = VERSIONS[-1]
 # The feature level of each release. The current build has the level of the latest release until it needs a new one.
-LEVELS: Final = {
-    "0.2.0": 2, "0.3.0": 3, "0.4.0": 4, "0.5.0": 5, "0.6.0": 6, "0.7.0": 7, "0.8.0": 8, "0.9.0": 9, "0.10.0": 10,
-}  # fmt: skip
+LEVELS: Final = {release: int(WHEELS[release].with_name("level.txt").read_text()) for release in VERSIONS}
 MANUAL: Final = Path(__file__).parents[2] / "docs" / "older-releases.md"
 UNPACKED: Final = Path(__file__).parents[2] / ".pytest_cache" / "releases"
 

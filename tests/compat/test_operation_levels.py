@@ -9,7 +9,7 @@ import pytest
 
 from lastgood_server.node.log.commands import encode_command
 from lastgood_server.node.log.declaration import DECLARATIONS
-from tests.compat.releases import VERSIONS, environ_of
+from tests.compat.releases import LEVELS, environ_of, releases_since
 from tests.unit.node.log.golden_operations import golden_operations
 
 # The modules of the first releases had other locations.
@@ -29,8 +29,8 @@ for name, command in json.load(sys.stdin).items():
 
 
 # The wheel of the first release contains only the client.
-@pytest.mark.parametrize(("level", "release"), list(enumerate(VERSIONS, 1))[1:])
-def test_release_decodes_the_operations_of_its_level(level, release, tmp_path):
+@pytest.mark.parametrize("release", releases_since("0.2.0"))
+def test_release_decodes_the_operations_of_its_level(release, tmp_path):
     commands = {
         kind.__name__: encode_command([operation], stamp_ms=0, wall_ms=0).hex()
         for kind, operation in golden_operations().items()
@@ -44,5 +44,5 @@ def test_release_decodes_the_operations_of_its_level(level, release, tmp_path):
         env=os.environ | environ_of(release),
         check=True,
     )
-    expected = {kind.__name__ for kind, declaration in DECLARATIONS.items() if declaration.level <= level}
+    expected = {kind.__name__ for kind, declaration in DECLARATIONS.items() if declaration.level <= LEVELS[release]}
     assert set(decoded.stdout.split()) == expected
