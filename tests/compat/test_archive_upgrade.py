@@ -18,6 +18,7 @@ from lastgood_server.tools.local import LocalCluster
 from tests.compat.releases import change, downgrades, environ_of, lead, releases_since, today
 from tests.system.contract_client import get_json, send
 from tests.system.histories import SHORT_JOURNAL, Rooms, history_of, outrun_the_journal
+from tests.tiers import slow_except_ends
 from tests.waiting import PATIENT, until
 
 RELEASE: Final = "0.5.0"  # the last one that sampled all states
@@ -185,7 +186,7 @@ def test_sampled_history_survives_upgrade_and_downgrade(tmp_path: Path) -> None:
 
 
 @pytest.mark.cluster
-@pytest.mark.parametrize("release", releases_since("0.6.0"))
+@pytest.mark.parametrize("release", slow_except_ends(releases_since("0.6.0")))
 def test_every_change_survives_upgrade_and_downgrade(release: str, tmp_path: Path) -> None:
     """Since 0.6.0 the archive keeps every change, so both releases must return each version exactly."""
     settings = {"level_max": downgrades()[release][0]}

@@ -5,10 +5,11 @@ import pytest
 import lastgood
 from lastgood_server.tools.local import LocalCluster
 from tests.compat.releases import environ_of, releases_since
+from tests.tiers import slow_except_ends
 
 
 @pytest.mark.cluster
-@pytest.mark.parametrize("release", releases_since("0.5.0"))
+@pytest.mark.parametrize("release", slow_except_ends(releases_since("0.5.0")))
 async def test_guarded_block_adds_spaces_on_released_nodes(release, tmp_path):
     with LocalCluster.create(tmp_path / "c", nodes=1, env=environ_of(release)).up() as cluster:
         async with lastgood.connect(cluster.endpoints) as store:

@@ -12,10 +12,11 @@ import pytest
 import lastgood
 from lastgood_server.tools.local import LocalCluster
 from tests.compat.releases import environ_of, releases_since
+from tests.tiers import slow_except_ends
 
 
 @pytest.mark.cluster
-@pytest.mark.parametrize("release", releases_since("0.5.0"))
+@pytest.mark.parametrize("release", slow_except_ends(releases_since("0.5.0")))
 def test_repair_with_steps_and_its_undo_work_on_released_nodes(release: str, tmp_path: Path) -> None:
     made = LocalCluster.create(tmp_path / "c", nodes=1, env=environ_of(release))
     with made.up() as old, lastgood.sync.connect(old.endpoints) as store:

@@ -21,6 +21,7 @@ from tests.compat.idle_log import IdleLog
 from tests.compat.random_log import RandomLog
 from tests.compat.releases import LEVELS, environ_of, releases_since
 from tests.compat.replay import Replay
+from tests.tiers import slow_except_ends
 
 LOGS: Final = int(os.environ.get("LOGS", "6"))
 
@@ -38,7 +39,7 @@ def recall_that_drops_a_snapshot() -> Replay:
 
 
 @pytest.mark.timeout(480 + 3 * LOGS)
-@pytest.mark.parametrize("release", releases_since("0.3.0"))
+@pytest.mark.parametrize("release", slow_except_ends(releases_since("0.3.0")))
 def test_entries_have_the_same_effects_as_with_the_release(release: str) -> None:
     level = LEVELS[release]
     today = {seed: RandomLog(seed, level).fill(200) for seed in range(LOGS)} | {

@@ -14,11 +14,13 @@ import pytest
 
 import lastgood
 from lastgood_server.node.log.levels import LEVEL
+from tests.compat.releases import LAST, LEVELS
 from tests.compat.stored import compare, level_directory, node_command_at, opened, read_facts
+from tests.tiers import slow_except
 
 
 @pytest.mark.cluster
-@pytest.mark.parametrize("level", range(3, LEVEL + 1))
+@pytest.mark.parametrize("level", slow_except([3, LEVELS[LAST], LEVEL], range(3, LEVEL + 1)))
 def test_data_of_each_level_opens_and_pending_operations_continue(level: int, tmp_path: Path) -> None:
     """The nodes start an hour after they were stopped, because the archive retains per-second
     samples only for a day."""

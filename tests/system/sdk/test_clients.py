@@ -11,6 +11,7 @@ import random
 import shutil
 import signal
 import subprocess
+from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, nullcontext
 from decimal import Decimal
@@ -23,8 +24,10 @@ from lastgood import space_key, space_name
 from lastgood_server.tools.cli.main import cli
 from lastgood_server.tools.local import LocalCluster, free_ports
 from lastgood_server.tools.local_config import HOST
+from tests.compat.releases import LAST, WHEELS
 from tests.system.contract_client import Client, Reply
 from tests.system.proxies import Meddler, nginx
+from tests.tiers import slow_except
 from tests.waiting import until
 
 pytestmark = pytest.mark.cluster
@@ -48,8 +51,15 @@ def client_id(path: Path) -> str:
     return f"{path.parts[-3]}{path.suffix}"
 
 
+def client_params(paths: Sequence[Path]) -> list:
+    """Only today's clients and those of the oldest and the newest release are not `slow`."""
+    released = [WHEELS[release].parent / "clients" / client.name for release in ("0.5.0", LAST) for client in TODAY]
+    fast_sources = {path.read_bytes() for path in (*released, *TODAY)}
+    return slow_except([path for path in paths if path.read_bytes() in fast_sources], paths)
+
+
 def clients(*paths: Path):
-    return pytest.mark.parametrize("command", paths, indirect=True, ids=client_id)
+    return pytest.mark.parametrize("command", client_params(paths), indirect=True, ids=client_id)
 
 
 def build(client: Path, source: str, tmp_path: Path) -> list:
@@ -470,10 +480,10 @@ SAVE_MANY, LIST = "^POST /v1/states", "^GET /v1/states"
 
 def only(client: Path):
     paths = [path for path in SINCE_0_7 if path.suffix == client.suffix]
-    return pytest.mark.parametrize("back_end_command", paths, indirect=True, ids=client_id)
+    return pytest.mark.parametrize("back_end_command", client_params(paths), indirect=True, ids=client_id)
 
 
-@pytest.fixture(params=SINCE_0_7, ids=client_id)
+@pytest.fixture(params=client_params(SINCE_0_7), ids=client_id)
 def back_end_command(request, built):
     return built(request.param, "back_end")
 
