@@ -5,6 +5,7 @@ A node survives both, so the test itself may notice nothing. The simulation repo
 
 from __future__ import annotations
 
+import logging
 import os
 import sys
 from collections.abc import Iterator
@@ -96,6 +97,9 @@ def logged_defects(request: pytest.FixtureRequest, defects_in_this_process: list
         logs._sink.stream, "closed", False
     ):
         logs.configure(bridge_stdlib=False)
+    if logs:  # The bridge would repeat the warnings of the SDK in the output of a later command.
+        root = logging.getLogger()
+        root.handlers[:] = [handler for handler in root.handlers if not isinstance(handler, logs._StdlibHandler)]
     defects = defects_in_this_process + (node_logs.new_defects() if node_logs else [])
     defects_in_this_process.clear()
     if defects:
