@@ -13,7 +13,6 @@ import pytest
 import lastgood
 from lastgood import hotswap, testing
 from tests.compat.releases import WHEELS, environ_of
-from tests.tiers import slow_after, slow_except
 
 pytestmark = pytest.mark.cluster
 
@@ -40,8 +39,9 @@ with lastgood.sync.connect(sys.argv[1]) as store:
 """
 
 
-@pytest.mark.parametrize("length", slow_except([3_900], [10, 3_900, 50_000]))
-@pytest.mark.parametrize("typed", slow_after(1, [True, False]))
+@pytest.mark.slow
+@pytest.mark.parametrize("length", [10, 3_900, 50_000])
+@pytest.mark.parametrize("typed", [True, False])
 def test_released_and_current_hosts_continue_each_others_state(
     lastgood_cluster: testing.TestCluster, lastgood_space: lastgood.sync.Space, tmp_path: Path, typed: bool, length: int
 ) -> None:

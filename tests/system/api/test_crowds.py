@@ -28,7 +28,7 @@ from tests.system.contract_client import ROUTER, b64, get
 from tests.system.crowds import Request, Response, Route, is_refusal, send_calmly, send_together
 from tests.waiting import until
 
-pytestmark = [pytest.mark.cluster, pytest.mark.promise(of="overload")]
+pytestmark = pytest.mark.cluster
 
 NODES = 3
 NODE_SETTINGS = {"request_timeout_ms": 60_000}  # A timeout on a busy machine would leave an outcome unknown.
@@ -372,12 +372,20 @@ async def check_writes(scene: Scene) -> None:
         assert stored[room] == stored[calm_rooms[0] if room in written_rooms else untouched_room], room
 
 
-@pytest.mark.parametrize("name", [*FAST_CASES, *(pytest.param(name, marks=pytest.mark.slow) for name in SLOW_CASES)])
+def case_param(name):
+    """`make test` covers only the core requests."""
+    if name in ("load", "save", "first save", "snapshot", "rollback"):
+        return pytest.param(name, marks=pytest.mark.promise(of="overload"))
+    return pytest.param(name, marks=pytest.mark.slow) if name in SLOW_CASES else name
+
+
+@pytest.mark.parametrize("name", [case_param(name) for name in CASES])
 async def test_each_request_of_a_crowd_gets_a_refusal_or_the_response_of_a_calm_cluster(running, name):
     scene = Scene(running, CASES[name])
     await (check_writes if scene.case.is_write else check_reads)(scene)
 
 
+@pytest.mark.promise(of="overload")
 def test_every_operation_has_a_case_or_an_exemption():
     tested = {case.operation.id for case in CASES.values()}
     assert sorted([*tested, *EXEMPTIONS]) == sorted(operation.id for operation in OPERATIONS)

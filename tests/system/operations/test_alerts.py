@@ -130,6 +130,7 @@ def watched(tmp_path: Path) -> Iterator[Watched]:
         made.close()
 
 
+@pytest.mark.slow
 def test_alerts_fire_for_each_fault_but_not_during_normal_operation(watched: Watched, tmp_path: Path) -> None:
     cluster, trust = watched.cluster, watched.trust
     watched.start()

@@ -180,6 +180,7 @@ def test_versions_counts_and_repairs_reach_across_recoveries(started, tmp_path: 
         assert [store.space(name).load()["gold"] for name in rooms] == [1, 1, 5]
 
 
+@pytest.mark.slow
 def test_interrupted_recovery_can_be_rerun(tmp_path: Path) -> None:
     """Rerunning the command either completes the recovery or reports that it is already complete."""
     tars.unpack(level_directory(LEVEL) / "data.tar.xz", tmp_path)

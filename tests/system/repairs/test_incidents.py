@@ -19,6 +19,7 @@ pytestmark = pytest.mark.cluster
 ROOMS, PAUSE_S = 6, 0.2
 
 
+@pytest.mark.slow
 async def test_example_scripts_repair_five_incidents_under_load(started, tmp_path):
     # With such a short undo log, only the archive has the incidents.
     cluster = started(nodes=3, secure=True, settings={"undo_records_max": 3})

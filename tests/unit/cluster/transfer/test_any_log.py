@@ -93,7 +93,7 @@ def add_accepted_operation(log, generate):
             return
 
 
-@pytest.mark.parametrize("seed", slow_after(2, SEEDS))
+@pytest.mark.parametrize("seed", slow_after(1, SEEDS))
 async def test_restart_and_transfer_reproduce_the_state(world, calls, tmp_path, monkeypatch, seed):
     monkeypatch.setattr(authors, "AUTHORS_MAX", 2)
     monkeypatch.setattr(fences, "RECENT_FENCES_MAX", 0)

@@ -42,7 +42,7 @@ def replay_with_views(log: list[bytes]) -> Replay:
     return replay
 
 
-@pytest.mark.parametrize("seed", slow_after(4, range(LOGS)))
+@pytest.mark.parametrize("seed", slow_after(2, range(LOGS)))
 def test_random_history_has_the_same_effects_as_step_by_step(seed, monkeypatch):
     log = IdleLog(seed).fill(300).raws
     applied_counts = []

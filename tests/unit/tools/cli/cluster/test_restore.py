@@ -111,7 +111,6 @@ def test_save_is_only_read(save, target, monkeypatch):
     assert CliRunner().invoke(cli, ["verify", str(target)]).exit_code == 0
 
 
-@pytest.mark.promise(of="history")
 def test_successor_and_copy_are_the_only_member_and_share_no_identity(save, tmp_path):
     restore(save, tmp_path / "successor")
     restore(save, tmp_path / "copy", "--copy", name="staging")

@@ -60,6 +60,7 @@ def test_copy_starts_with_all_history_of_an_old_cluster_save(tmp_path: Path) -> 
             assert store.space(name).read(at=rfc3339(at_ms)) == content
 
 
+@pytest.mark.slow
 def test_other_data_is_refused_with_the_right_command(tmp_path: Path) -> None:
     save = tmp_path / "save"
     make_save(save)
