@@ -62,7 +62,8 @@ def check_kills(cluster: LocalCluster, seed: int, folder: Path) -> None:
     forks = multiprocessing.get_context("forkserver")
     forks.set_forkserver_preload([sqlite_child.__name__])
     step = 0
-    while step < sqlite_child.STEPS:
+    is_complete = False  # A client can be killed after its last step, but before it has reported that step.
+    while not is_complete:
         ours, theirs = forks.Pipe()
         arguments = (cluster.endpoints, f"random-{seed}", str(folder / f"{seed}.db"), seed, theirs)
         life = forks.Process(target=sqlite_child.live, args=arguments)
@@ -81,6 +82,7 @@ def check_kills(cluster: LocalCluster, seed: int, folder: Path) -> None:
         except EOFError:
             life.join()
         assert life.exitcode == 0 or (victim == "client" and life.exitcode == -9), f"seed {seed} after step {step}"
+        is_complete = life.exitcode == 0
         cluster.wait_ready()
 
 
