@@ -104,7 +104,7 @@ function summarizeDifferences({ fields, rows, pages_changed: pages }, info) {
     ? pluralize(fields.changes.length, "field")
     : pluralize(rows.tables.reduce((sum, [, rowCount]) => sum + rowCount, 0), "row");
   const names = fields ? fields.changes.map(({ path }) => formatPath(path)) : rows.tables.map(([table]) => table);
-  const firstNames = `${names.slice(0, NAMES_SHOWN).join(", ")}${names.length > NAMES_SHOWN ? ", …" : ""}`;
+  const firstNames = `${names.slice(0, NAMES_SHOWN).join(", ")}${names.length > NAMES_SHOWN ? " and others" : ""}`;
   return html`${more && "At least "}<b>${amount}</b> would change${firstNames && `${fields ? ":" : " in"} ${firstNames}`}.`;
 }
 
