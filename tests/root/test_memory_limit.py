@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from lastgood import sync
+from lastgood_server.cluster.answer import rfc3339
 from lastgood_server.cluster.telemetry.memory_usage import ControlGroup, control_groups
 from lastgood_server.tools.local import NODE_COMMAND, LocalCluster
 from tests.system.contract_client import get
@@ -62,8 +63,9 @@ def since(cluster: LocalCluster) -> str:
         for space, count in spaces.items():
             space.save({"gold": 10, "tiles": [{}] * count})
             space.snapshot("good")
-        time.sleep(1.1)
-        since = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
+        time.sleep(0.01)
+        since = rfc3339(time.time_ns() // 1_000_000)
+        time.sleep(0.01)
         for space, count in spaces.items():
             space.save({"gold": -1, "tiles": [{}] * count})
     return since
