@@ -1,7 +1,8 @@
 """Detects that a repair with another name has already changed a space for the same period.
 
-That happens when an incident is divided among several commands after a trial run. Two bugs can also share a period, so
-a space is skipped only if the other repair made the same change. Any other overlap causes a warning.
+That happens when an incident is divided among several commands after a trial run. Two bugs can also share a period, and
+even do equal damage, so a space is skipped only if the same script made the same change. Any other overlap causes a
+warning.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from lastgood.repair.outcome import Leave, RepairFailed
 from lastgood.repair.protocols import RepairClient, RepairHandle
 from lastgood.repair.reverted import check_not_reverted
 from lastgood.repair.saved import SavedState
+from lastgood.repair.script_checksums import UNKNOWN_SCRIPT
 from lastgood.repair.versions import find_transaction
 from lastgood.states.differences import diff_fields
 from lastgood.states.fields import ABSENT
@@ -32,22 +34,24 @@ NAMES_SHOWN_MAX: Final = 3
 class OtherRepairs:
     """Compares the changes that one repair plans with the records of all others."""
 
-    def __init__(self, store: RepairClient, own_name: str) -> None:
+    def __init__(self, store: RepairClient, own_name: str, script_checksum: int) -> None:
         self._store = store
         self._own_name = own_name
+        self._script_checksum = script_checksum
         self._records: dict[str, record.RepairRecord] | None = None  # by name; read when the first change is planned
         self._is_forbidden = False  # a token may be limited to its own record
         self._lock = asyncio.Lock()
         self._overlaps: dict[str, set[str]] = {}  # the spaces that need a warning, by the name of the other repair
 
     async def check(self, space: RepairHandle, info: SpaceInfo, period: str, old: SavedState, new: Memento) -> None:
-        """Raises Leave if another repair has made the change from `old` to `new`, and that change still holds."""
+        """Raises Leave if this script has made the change from `old` to `new` before, and that change still holds."""
         for name, other_record in (await self._load_records(period)).items():
             try:
                 entry = await _find_entry(name, other_record, space, info)
                 if entry is None or entry.period != period:
                     continue
-                is_repeated = _would_repeat(entry, old, SavedState(bytes(new)))
+                is_same_script = entry.script != UNKNOWN_SCRIPT and entry.script == self._script_checksum
+                is_repeated = is_same_script and _would_repeat(entry, old, SavedState(bytes(new)))
                 if is_repeated:
                     await check_not_reverted(space, info, entry)
             except (Leave, OutsideWindow):  # it may have been reverted, or its outcome is unknown
@@ -100,7 +104,7 @@ async def _find_entry(
         lvc = await find_transaction(space, announcement.tx_id, announcement.lvc, info.lvc)
         if lvc is not None:
             is_undo = announcement.tx_id != f"repair:{name}"
-            return None if is_undo else await record.describe_save(space, lvc, announcement.period)
+            return None if is_undo else await record.describe_save(space, lvc, announcement)
     if space.name not in other_record.repaired:
         return None
     entry = await other_record.read_repair_entry(space.name)
@@ -145,6 +149,6 @@ def _describe_overlap(name: str, spaces: list[str]) -> str:
     if len(spaces) > NAMES_SHOWN_MAX:
         names += f" and {len(spaces) - NAMES_SHOWN_MAX:,} more"
     return (
-        f"the repair {name!r} has already changed {names} for this period, but differently, or the change may have "
-        "been lost; make sure that the same damage is not repaired twice"
+        f"the repair {name!r} has already changed {names} for this period; "
+        "make sure that the same damage is not repaired twice"
     )

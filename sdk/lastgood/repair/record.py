@@ -27,6 +27,7 @@ from lastgood.names import is_simple_name
 from lastgood.repair.outcome import RepairFailed
 from lastgood.repair.protocols import RepairClient, RepairHandle
 from lastgood.repair.saved import SavedState
+from lastgood.repair.script_checksums import UNKNOWN_SCRIPT
 from lastgood.requests import PutSpace
 
 SPACE_PREFIX: Final = "repair."
@@ -52,19 +53,21 @@ class Saving(_Line, frozen=True, omit_defaults=True):
     lvc: int
     tx_id: str
     period: str = ""
+    script: int = UNKNOWN_SCRIPT
 
 
 class Repaired(_Line, frozen=True, omit_defaults=True):
     """The repair has created version `lvc`.
 
     `states` comes from `pack_states`, and is empty if the states were no longer retained. `period` comes from
-    `RepairWindow.period`, and is empty if it is unknown.
+    `RepairWindow.period`, and is empty if it is unknown. `script` comes from `script_checksums`.
     """
 
     uid: int
     lvc: int
     states: bytes
     period: str = ""
+    script: int = UNKNOWN_SCRIPT
 
 
 class Undone(_Line, frozen=True):
@@ -139,13 +142,13 @@ def unpack_states(states: bytes) -> tuple[bytes, bytes]:
     return mementos[:old_size], mementos[old_size:]
 
 
-async def describe_save(space: RepairHandle, lvc: int, period: str) -> Repaired:
+async def describe_save(space: RepairHandle, lvc: int, announcement: Saving) -> Repaired:
     """Returns the line for a repair that created version `lvc`, but whose run did not record it."""
     states = b""
     with suppress(OutsideWindow):
         old, new = [SavedState(await space.read(at_lvc=state_lvc)).memento for state_lvc in (lvc - 1, lvc)]
         states = pack_states(old, new)
-    return Repaired(space.name, space.uid, lvc, states, period)
+    return Repaired(space.name, space.uid, lvc, states, announcement.period, announcement.script)
 
 
 class _LineLocation(NamedTuple):

@@ -1,12 +1,15 @@
 """Repairs with different names do not repair the same damage twice."""
 
 import asyncio
+import shlex
+import sys
+from functools import partial
 
 import pytest
 
 import lastgood
 from lastgood.repair import record
-from tests.system.repair_scene import COUNTING, Scene, less
+from tests.system.repair_scene import COUNTING, SCRIPT, Scene, less
 from tests.system.users import User
 
 pytestmark = pytest.mark.cluster
@@ -105,6 +108,33 @@ async def test_different_change_warns_before_the_first_save(scene, caplog):
     logged_by_phase = {}
     report = await scene.repair(progress=lambda phase, *_: logged_by_phase.setdefault(phase, caplog.messages))
     assert (logged_by_phase["saved"], report.warnings, await scene.gold()) == ([warning], [warning], [9, 10])
+
+
+async def test_equal_change_by_another_function_is_made_with_a_warning(scene):
+    """Two bugs of one deploy may have overpaid the same amount."""
+    await run_trial(scene)
+    report = await scene.repair(deduct_90)
+    assert (report.left, len(report.warnings), await scene.gold()) == ({}, 1, [-80, 10])
+
+
+async def test_equal_change_by_a_function_without_source_is_made_with_a_warning(scene):
+    await run_trial(scene, partial(less))
+    report = await scene.repair(partial(deduct_90))
+    assert (report.left, len(report.warnings), await scene.gold()) == ({}, 1, [-80, 10])
+
+
+@pytest.mark.parametrize(("is_rewritten", "code", "gold"), [(False, 1, 90), (True, 0, 80)])
+async def test_command_is_another_script_if_its_file_was_rewritten(scene, running, tmp_path, is_rewritten, code, gold):
+    user = User(running, tmp_path)
+    script_file = tmp_path / "my fix.py"
+    script_file.write_text(SCRIPT)
+    words = [*scene.words, "--steps", "--run", shlex.join([sys.executable, str(script_file)])]
+    await asyncio.to_thread(user.run, *words)
+    if is_rewritten:
+        script_file.write_text(f"# the second bug\n{SCRIPT}")
+    words[1] += ".second"
+    assert "has already" in await asyncio.to_thread(user.run, *words, code=code)
+    assert await scene.gold() == [gold, gold]
 
 
 async def test_command_exits_1_for_a_repeated_change_and_prints_a_warning_once(scene, running, tmp_path):
