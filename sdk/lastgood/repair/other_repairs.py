@@ -1,4 +1,4 @@
-"""Detects that a repair with another name has already changed a space for the same period.
+"""Detects that a repair with another name has already changed a space for the same or an overlapping period.
 
 That happens when an incident is divided among several commands after a trial run. Two bugs can also share a period, and
 even do equal damage, so a space is skipped only if the same script made the same change. Any other overlap causes a
@@ -48,10 +48,12 @@ class OtherRepairs:
         for name, other_record in (await self._load_records(period)).items():
             try:
                 entry = await _find_entry(name, other_record, space, info)
-                if entry is None or entry.period != period:
+                if entry is None or not _periods_overlap(entry.period, period):
                     continue
                 is_same_script = entry.script != UNKNOWN_SCRIPT and entry.script == self._script_checksum
-                is_repeated = is_same_script and _would_repeat(entry, old, SavedState(bytes(new)))
+                is_repeated = (
+                    is_same_script and entry.period == period and _would_repeat(entry, old, SavedState(bytes(new)))
+                )
                 if is_repeated:
                     await check_not_reverted(space, info, entry)
             except (Leave, OutsideWindow):  # it may have been reverted, or its outcome is unknown
@@ -92,6 +94,22 @@ def _predates(info: SpaceInfo, period: str) -> bool:
     since, _, _ = period.partition("/")
     with suppress(ValueError, TypeError):  # the period begins at a label or a version, or the node reports no time
         return isinstance(info.changed, str) and datetime.fromisoformat(info.changed) < datetime.fromisoformat(since)
+    return False
+
+
+def _periods_overlap(first: str, second: str) -> bool:
+    """Returns whether two periods are known to overlap. Labels and versions cannot be compared with times."""
+    first_since, _, first_until = first.partition("/")
+    second_since, _, second_until = second.partition("/")
+    if first_since == second_since:
+        return True
+    return _is_before(first_since, second_until) and _is_before(second_since, first_until)
+
+
+def _is_before(since: str, until: str) -> bool:
+    with suppress(ValueError, TypeError):
+        since_time = datetime.fromisoformat(since)
+        return until == "live" or since_time < datetime.fromisoformat(until)
     return False
 
 
@@ -149,6 +167,6 @@ def _describe_overlap(name: str, spaces: list[str]) -> str:
     if len(spaces) > NAMES_SHOWN_MAX:
         names += f" and {len(spaces) - NAMES_SHOWN_MAX:,} more"
     return (
-        f"the repair {name!r} has already changed {names} for this period; "
+        f"the repair {name!r} has already changed {names} for this period or a part of it; "
         "make sure that the same damage is not repaired twice"
     )

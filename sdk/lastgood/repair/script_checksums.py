@@ -16,11 +16,18 @@ FILE_BYTES_MAX: Final = 1 << 20  # only the beginning of a larger file counts
 
 
 def function_checksum(function: Callable[..., Any]) -> int:
-    """Returns the checksum of a function's source, or UNKNOWN_SCRIPT if the source is not available."""
+    """Returns the checksum of a function's source and parameters, or UNKNOWN_SCRIPT if they are not available."""
     try:
-        return zlib.crc32(inspect.getsource(function).encode())
+        source = inspect.getsource(function)
+        variables = inspect.getclosurevars(function)
+        defaults = [parameter.default for parameter in inspect.signature(function).parameters.values()]
     except (OSError, TypeError, ValueError, IndexError, SyntaxError, TokenError):  # the file may have been edited
         return UNKNOWN_SCRIPT
+    # The order of the global variables can differ between processes.
+    global_values = [variables.globals[name] for name in sorted(variables.globals)]
+    values = [*defaults, *variables.nonlocals.values(), *global_values]
+    parameters = [value for value in values if isinstance(value, str | int | float)]
+    return zlib.crc32(f"{source}{parameters!a}".encode())
 
 
 def command_checksum(command: str) -> int:

@@ -3,6 +3,7 @@
 import asyncio
 import shlex
 import sys
+from datetime import timedelta
 from functools import partial
 
 import pytest
@@ -77,10 +78,26 @@ async def test_damage_that_recurs_is_repaired_again(scene, is_conditional):
     assert (report.left, len(report.warnings), await scene.gold()) == ({}, 1, [10, 10])
 
 
-async def test_same_change_for_another_period_is_made(scene):
+async def test_same_change_for_a_later_period_is_made(scene):
+    await scene.earn(scene.rooms[0], 90)
+    until = await scene.moment()
     await run_trial(scene)
-    report = await scene.repair(since=scene.how["since"], until=await scene.moment(), function=deduct_90)
-    assert (report.left, report.warnings, await scene.gold()) == ({}, [], [-80, 10])
+    report = await scene.repair(since=scene.how["until"], until=until)
+    assert (report.left, report.warnings, await scene.gold()) == ({}, [], [10, 100])
+
+
+@pytest.mark.parametrize("difference", ["later end", "open end", "later start"])
+async def test_overlapping_period_causes_a_warning(scene, difference):
+    await run_trial(scene, deduct_90)
+    moments = {
+        "later end": {"until": await scene.moment()},
+        "open end": {"until": None},
+        "later start": {"since": scene.how["since"] + timedelta(milliseconds=1)},
+    }
+    report = await scene.repair(deduct_90, dry_run=True, **moments[difference])
+    (warning,) = report.warnings
+    assert f"'{scene.name}.trial' has already changed {scene.names[0]} " in warning
+    assert report.left == {}
 
 
 async def test_token_that_may_not_read_other_records_gets_a_warning(scene, monkeypatch):
@@ -114,6 +131,16 @@ async def test_equal_change_by_another_function_is_made_with_a_warning(scene):
     """Two bugs of one deploy may have overpaid the same amount."""
     await run_trial(scene)
     report = await scene.repair(deduct_90)
+    assert (report.left, len(report.warnings), await scene.gold()) == ({}, 1, [-80, 10])
+
+
+async def test_equal_change_by_a_closure_with_another_parameter_is_made(scene):
+    def deduct(amount, *, bug):
+        return lambda case: case["now"] | {"gold": case["now"]["gold"] - amount} if bug else case["now"]
+
+    await run_trial(scene, deduct(90, bug="quests"))
+    assert list((await scene.repair(deduct(90, bug="quests"), dry_run=True)).left) == scene.names[:1]
+    report = await scene.repair(deduct(90, bug="kills"))
     assert (report.left, len(report.warnings), await scene.gold()) == ({}, 1, [-80, 10])
 
 
