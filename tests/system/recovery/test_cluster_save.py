@@ -6,6 +6,7 @@ import dataclasses
 import json
 import os
 import random
+import shlex
 import shutil
 import signal
 import socket
@@ -132,7 +133,16 @@ def test_save_of_a_busy_tls_cluster_survives_faults_and_restores_the_past(starte
         assert user.json("state", "show", f"closed@{before_closing}") == {"winner": "ann"}
         assert world.readable_versions(store) == world.versions.keys()
         (tmp_path / "repair.py").write_text(REPAIR)
-        user.run("repair", "gold", "--prefix", "room-", "--since", deployed, "--run", f"{sys.executable} repair.py")
+        user.run(
+            "repair",
+            "gold",
+            "--prefix",
+            "room-",
+            "--since",
+            deployed,
+            "--run",
+            f"{shlex.quote(sys.executable)} repair.py",
+        )
         assert [store.space(name).load() for name in rooms.saved] == [states[-2] for states in rooms.saved.values()]
         store.space("room-5").save({})
         user.run("rollback", "room-5", "@good")

@@ -1,6 +1,7 @@
 """Repairs of an incident that is three days old, on real nodes whose clocks are moved."""
 
 import os
+import shlex
 import sys
 import time
 from datetime import timedelta
@@ -67,7 +68,7 @@ class Incident:
                     state["gold"] -= price
                     store.space(name).save(state)
         period = "--since", since, "--until", self.skip(good, 120)
-        return "repair", "price", "--prefix", "room-", *period, "--run", f"{sys.executable} refund.py"
+        return "repair", "price", "--prefix", "room-", *period, "--run", f"{shlex.quote(sys.executable)} refund.py"
 
     def pass_weekend(self, store, names):
         for seconds in (600, 3 * DAY_S):

@@ -1,6 +1,7 @@
 """History on real nodes that fall behind, are replaced, or are the only ones left."""
 
 import json
+import shlex
 import sys
 from contextlib import closing
 
@@ -53,7 +54,7 @@ def test_gap_is_skipped_and_reported_until_its_only_holder_returns(started, tmp_
             "--or-before",
             "--steps",
             "--run",
-            f"{sys.executable} count.py",
+            f"{shlex.quote(sys.executable)} count.py",
         )
         changed = ("changed", "--prefix", "room-", "--since", since)
         for command in (SEARCH, repair, changed):

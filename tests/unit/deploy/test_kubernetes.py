@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
 import shutil
 import subprocess
 import sys
@@ -253,7 +254,7 @@ def test_pod_needed_for_quorum_waits_unless_all_pods_stop(
     (container,) = objects["StatefulSet/lastgood"]["spec"]["template"]["spec"]["containers"]
     commands = {
         "lastgood": "until [ -e safe ]; do sleep; done; touch waited",
-        "python": f'PYTHONPATH=. exec {sys.executable} -S "$@"',
+        "python": f'PYTHONPATH=. exec {shlex.quote(sys.executable)} -S "$@"',
         "sleep": f"exec {shutil.which('sleep')} 0.01",
     }
     for name, text in commands.items():
