@@ -19,7 +19,7 @@ class SimConnection(sqlite3.Connection):
     """A connection that persists to a simulated disk. A commit raises sqlite3.OperationalError if the disk fails."""
 
     def __init__(self, disk: Disk, path: str) -> None:
-        super().__init__(":memory:")
+        super().__init__(":memory:", check_same_thread=False)  # the garbage collector may run in any thread
         self._disk = disk
         self._path = path
         with closing(disk.open(path, create=True)) as file:
@@ -30,6 +30,10 @@ class SimConnection(sqlite3.Connection):
             with closing(sqlite3.connect(":memory:")) as temporary_database:
                 temporary_database.deserialize(self._stored_image)
                 temporary_database.backup(self)
+
+    def __del__(self) -> None:
+        """A killed node does not close its databases, and Python 3.13 warns about those that are still open."""
+        self.close()
 
     def commit(self) -> None:
         super().commit()
