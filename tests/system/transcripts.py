@@ -99,6 +99,8 @@ def _comparable_outputs(steps: Sequence[Step]) -> Iterator[str]:
     for step in steps:
         text = " ".join(step.output.replace("\\\n", "").split())
         text = RECENT_WRITERS.sub("", text).strip()
+        # A node spells this number either way, depending on whether it has decoded the policy from its stored form.
+        text = text.replace('"interval_s":0.0,', '"interval_s":0,')
         text = _sort_roles(text)
         for kind, patterns in VARYING_VALUES.items():
             text = _replace_values(text, patterns, kind, numbers=None)
