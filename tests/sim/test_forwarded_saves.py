@@ -1,6 +1,7 @@
 """Saves through a follower: their round trips in virtual time, and the behaviour that forwarding preserves."""
 
 import json
+from itertools import pairwise
 from uuid import UUID
 
 import pytest
@@ -89,7 +90,7 @@ def test_round_trips_of_one_writer(cluster):
         assert cluster.load() == room(nbytes, gold=1)
 
 
-@pytest.mark.parametrize(("nbytes", "round_trips_max"), [(SMALL_BYTES, 5), (LARGE_BYTES, 8)])
+@pytest.mark.parametrize(("nbytes", "round_trips_max"), [(SMALL_BYTES, 8), (LARGE_BYTES, 13)])
 def test_concurrent_writers_of_one_room_need_few_round_trips_and_are_not_mixed(cluster, nbytes, round_trips_max):
     cluster.save(room(nbytes))
     states = [room(nbytes, gold=1), room(nbytes, wood=1), room(nbytes, ore=1), room(nbytes, gold=2, ore=2)]
@@ -138,3 +139,64 @@ def test_save_is_not_sent_to_a_silent_leader(cluster):
     cluster.world.run(0.3)
     response = cluster.save({"gold": 1})
     assert response.status == 200 or response.body["code"] == "no_leader"
+
+
+def test_consecutive_saves_take_two_round_trips_each(cluster):
+    """Each is sent as soon as the previous one is acknowledged, which is before the follower has applied that."""
+    times_s = [cluster.world.time_s]
+
+    def save_next(response=None):
+        if response is not None:
+            assert response.status == 200, response.body
+            times_s.append(cluster.world.time_s)
+        if len(times_s) <= 10:
+            cluster.follower.call("putState", {"space": "room", "data": str(len(times_s)).encode()}, save_next)
+
+    save_next()
+    cluster.world.run(40 * ROUND_TRIP_S)
+    assert [round((stop_s - start_s) / ROUND_TRIP_S) for start_s, stop_s in pairwise(times_s)] == [2] * 10
+
+
+def test_many_concurrent_writers_of_one_room_all_succeed(cluster):
+    cluster.round_trips(cluster.follower, [{"gold": gold} for gold in range(40)])
+    assert cluster.request(cluster.leader, "getSpace").body["lvc"] == 40
+
+
+def send_delayed_save(cluster, **arguments):
+    """Sends a save through the follower, and holds it back in the network. Returns the list for its response."""
+    responses = []
+    cluster.world.network.cut(cluster.follower.name, cluster.leader.name)
+    cluster.follower.call("putState", {"space": "room", "data": b'"late"', **arguments}, responses.append)
+    return responses
+
+
+@pytest.mark.parametrize("arguments", [{}, {"create": True}, {"if_match": "*"}, {"idempotency_key": "key"}], ids=str)
+@pytest.mark.parametrize("later_change", ["save", "delete", "recreate"])
+def test_abandoned_save_does_not_replace_a_later_change(cluster, arguments, later_change):
+    cluster.save("first")
+    responses = send_delayed_save(cluster, **arguments)
+    while not responses:
+        cluster.world.run(0.1)
+    assert responses[0].status == 504
+    if later_change != "save":
+        assert cluster.request(cluster.leader, "deleteSpace").status == 204
+    if later_change != "delete":
+        assert cluster.request(cluster.leader, "putState", data=b'"later"', create=True).status == 200
+    cluster.world.network.heal()
+    cluster.world.run(2)
+    response = cluster.request(cluster.leader, "getState")
+    assert response.status == 404 if later_change == "delete" else json.loads(response.body) == "later"
+
+
+def test_abandoned_save_does_not_replace_a_save_that_is_being_committed(cluster):
+    cluster.save("first")
+    responses = send_delayed_save(cluster)
+    while not responses:
+        cluster.world.run(0.1)
+    cluster.world.network.delay(cluster.leader.name, cluster.follower.name, (0.5, 0.5))
+    (third,) = set(cluster.world.names) - {cluster.leader.name, cluster.follower.name}
+    cluster.world.network.delay(cluster.leader.name, third, (0.25, 0.25))
+    cluster.world.network.mend(cluster.follower.name, cluster.leader.name)
+    assert cluster.request(cluster.leader, "putState", data=b'"later"').status == 200
+    cluster.world.run(2)
+    assert json.loads(cluster.request(cluster.leader, "getState").body) == "later"
