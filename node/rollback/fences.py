@@ -6,23 +6,26 @@ have not caught up with it. Once all of them have, each holds the new epoch itse
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from typing import Final
 
+from lastgood_server.node.log.levels import CHEAP_FENCE_RETIREMENT
 from lastgood_server.node.state.registry import Registry
+from lastgood_server.node.state.space_cache import SpaceMetadata
 from lastgood_server.node.tables.bulk import BulkEnd
 
 # Apply depends on these: a change needs a new feature level (node/log/levels.py).
 RECENT_FENCES_MAX: Final = 64  # These are not retired, because most of their spaces will catch up or be deleted anyway.
 EXAMINED_PER_RETIRED: Final = 8  # limits the work of an entry when many fences have to stay
+PENDING_PER_SPACE_MAX: Final = 8  # Catching up with more would load the snapshots of idle spaces into memory.
 
 
 def retire_old_fences(registry: Registry, fences_max: int, catch_up: Callable[[str], object]) -> Iterator[None]:
     """Retires up to `fences_max` old fences, yielding after each space. `catch_up` receives a space's name.
 
     Each costs at most as much as a snapshot that is taken immediately. A fence of more spaces therefore stays until a
-    newer one supersedes it, or until enough of them have been deleted. The snapshots of a release also stay, because
-    its rollback needs them.
+    newer one supersedes it, or until enough of them have been deleted. A fence also stays while one of its spaces has
+    many pending operations. So do the snapshots of a release, because its rollback needs them.
     """
     book = registry.bulk
     fences = list(book.fences.values())
@@ -35,22 +38,35 @@ def retire_old_fences(registry: Registry, fences_max: int, catch_up: Callable[[s
     for fence in (old_fences[start:] + old_fences[:start])[: fences_max * EXAMINED_PER_RETIRED]:
         if retired_count == fences_max:
             return
-        if isinstance(fence, BulkEnd) and fence.seq not in needed_seqs and _has_few_spaces(registry, fence):
-            yield from _catch_up_spaces(registry, fence, catch_up)
+        is_needed = fence.seq in needed_seqs
+        if isinstance(fence, BulkEnd) and not is_needed and (yield from _is_cheap_to_retire(registry, fence)):
+            for space in _lagging_spaces(registry, fence):
+                if space is not None:
+                    catch_up(space.name)
+                yield None
             book.retire_fence(fence)
             retired_count += 1
         yield None
 
 
-def _has_few_spaces(registry: Registry, fence: BulkEnd) -> bool:
+def _is_cheap_to_retire(registry: Registry, fence: BulkEnd) -> Generator[None, None, bool]:
     spaces_max = registry.limits.update_spaces_max
-    return 0 < len(fence.uids) <= spaces_max or registry.count(fence.prefix) <= spaces_max
+    if not 0 < len(fence.uids) <= spaces_max and registry.count(fence.prefix) > spaces_max:
+        return False
+    if registry.level >= CHEAP_FENCE_RETIREMENT:
+        for space in _lagging_spaces(registry, fence):
+            if space is not None and len(registry.bulk.pending_for(space)) > PENDING_PER_SPACE_MAX:
+                return False
+            yield None
+    return True
 
 
-def _catch_up_spaces(registry: Registry, fence: BulkEnd, catch_up: Callable[[str], object]) -> Iterator[None]:
-    """Skips deleted spaces, because a restore gives them a new epoch."""
+def _lagging_spaces(registry: Registry, fence: BulkEnd) -> Iterator[SpaceMetadata | None]:
+    """Yields each space that has not caught up with the fence, and None for each other space that it examines.
+
+    Deleted spaces do not count, because a restore gives them a new epoch.
+    """
     for uid in fence.uids or [registry.spaces.uids[name] for name in registry.names_from("", fence.prefix)]:
         space = registry.metadata_of(uid)
-        if space is not None and space.gone is None and space.seen < fence.seq and fence.covers(space):
-            catch_up(space.name)
-        yield None
+        is_lagging = space is not None and space.gone is None and space.seen < fence.seq and fence.covers(space)
+        yield space if is_lagging else None

@@ -15,7 +15,7 @@ from lastgood_server.node.log.commands import (
     TakeSnapshotsOp,
     Tx,
 )
-from lastgood_server.node.log.levels import RETIRED_FENCES, THIS_BUILD
+from lastgood_server.node.log.levels import CHEAP_FENCE_RETIREMENT, RETIRED_FENCES, THIS_BUILD
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.log.results import SpacesRolledBack, TxDone
 from lastgood_server.node.rollback import fences
@@ -92,6 +92,30 @@ def test_fences_of_an_older_level_are_retired_after_the_upgrade() -> None:
     for number in range(15):
         rewind(rig, f"new-{number}:")
     assert len(rig.machine.registry.bulk.fences) == 2
+
+
+@pytest.mark.parametrize(
+    ("level", "label_count", "is_retired"),
+    [(CHEAP_FENCE_RETIREMENT, 2, True), (CHEAP_FENCE_RETIREMENT, 20, False), (CHEAP_FENCE_RETIREMENT - 1, 20, True)],
+)
+def test_fence_stays_while_a_space_has_many_pending_snapshots(monkeypatch, level, label_count, is_retired) -> None:
+    monkeypatch.setattr(fences, "RECENT_FENCES_MAX", 2)
+    rig = Rig(level=level, limits=StateLimits(update_spaces_max=3))
+    rig.apply(*map(CreateSpaceOp, ["shop:idle", "shop:a", "shop:b", "shop-1", "shop-2"]))
+    for night in range(label_count):
+        rig.one(TakeSnapshotsOp(prefix="shop", label=f"night-{night}"))
+    epoch = rig.one(RollbackSpacesOp(f"@night-{label_count - 1}", "shop:")).epoch
+    for number in range(10):
+        rewind(rig, f"early-{number}:")
+    registry = rig.machine.registry
+    assert ("shop:" not in [fence.prefix for fence in registry.bulk.fences.values()]) == is_retired
+    assert bool(registry.by_name["shop:idle"].snapshots) == is_retired
+    assert rig.machine.space("shop:idle").epoch == epoch
+
+    rig.apply(*(Tx(name, [(0, b"back")]) for name in ("shop:idle", "shop:a", "shop:b")))
+    for number in range(10):
+        rewind(rig, f"late-{number}:")
+    assert len(registry.bulk.fences) == 2
 
 
 def test_restart_does_not_revive_a_fence_that_a_pruned_one_had_superseded() -> None:
