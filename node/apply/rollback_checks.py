@@ -70,7 +70,7 @@ def check_adopt(
     source_space = find_space(adopt.from_space)
     if source_space is None:
         return unknown_space(adopt.from_space)
-    target = source_space.find(adopt.from_snapshot)
+    target = source_space.find(adopt.from_snapshot, registry.level)
     if target is None:
         return unknown_snapshot(source_space, adopt.from_snapshot)
     if source_space is space:
@@ -99,7 +99,7 @@ def check_rollback(
         update_snapshot = find_update_snapshot(registry, space, rollback.snapshot.removeprefix(UPDATE_TARGET_PREFIX))
         return update_snapshot if isinstance(update_snapshot, Refusal) else (space, update_snapshot)
     if rollback.snapshot is not None:
-        target = space.find(rollback.snapshot)
+        target = space.find(rollback.snapshot, registry.level)
         return (space, target) if target is not None else unknown_snapshot(space, rollback.snapshot)
     refusal = check_in_undo_window(space, rollback.to_lvc or 0)
     return refusal if refusal is not None else (space, None)

@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 
 from lastgood_server.node.rollback.resolve import PER_SPACE_TARGETS_MAX, BulkTarget, ResolvedMoment
 from lastgood_server.node.state.registry import Registry
+from lastgood_server.node.state.space import TEMPORARY, denoted_by_label, is_backup_label
 from lastgood_server.node.state.space_cache import SpaceMetadata
 from lastgood_server.node.tables.bulk import BulkSnapshot
 
@@ -51,7 +52,8 @@ def find_label_times(
     for count, uid in enumerate(uids, 1):
         space = registry.metadata_of(uid)
         is_selected = space is not None and space.gone is None and space.name.startswith(prefix)
-        if space is not None and is_selected and (newest := _newest_snapshot(space, label, newer_bulk_snapshots)):
+        newest = _newest_snapshot(space, label, newer_bulk_snapshots, registry.level) if space and is_selected else None
+        if space is not None and newest is not None:
             if common is None:
                 times_ms.add(newest.at_ms)
             elif newest.log_index > common.log_index:
@@ -84,14 +86,18 @@ def _first_uids(registry: Registry, prefix: str, count: int) -> list[int]:
 
 
 def _bulk_snapshots(registry: Registry, label: str) -> list[BulkSnapshot]:
-    """Returns the retained bulk snapshots with this label, newest first."""
-    operations = reversed(registry.bulk.operations.values())
-    return [operation for operation in operations if isinstance(operation, BulkSnapshot) and operation.label == label]
+    """Returns the retained bulk snapshots with this label, newest first, except for those of backups."""
+    ignored_reason = TEMPORARY if is_backup_label(label, registry.level) else ""
+    return [
+        operation
+        for operation in reversed(registry.bulk.operations.values())
+        if isinstance(operation, BulkSnapshot) and operation.label == label and operation.reason != ignored_reason
+    ]
 
 
-def _newest_snapshot(space: SpaceMetadata, label: str, bulk_snapshots: list[BulkSnapshot]) -> _Taken | None:
+def _newest_snapshot(space: SpaceMetadata, label: str, bulk_snapshots: list[BulkSnapshot], level: int) -> _Taken | None:
     for pending in bulk_snapshots:
         if pending.seq > space.seen and pending.covers(space):
             return _Taken(pending.index, pending.wall_ms)
-    infos = (snapshot.facts for snapshot in space.snapshots.values())
-    return max((_Taken(info.index, info.created_ms) for info in infos if info.label == label), default=None)
+    infos = denoted_by_label(space.snapshots.values(), label, level)
+    return max((_Taken(info.index, info.created_ms) for info in infos), default=None)

@@ -21,6 +21,7 @@ from lastgood_server.node.reads.small_spaces import read_small, read_small_snaps
 from lastgood_server.node.rollback.catch_up import find_metadata, resolved
 from lastgood_server.node.rollback.resolve import PER_SPACE_TARGETS_MAX, BulkTarget, refuse_unknown_moment, resolve
 from lastgood_server.node.snapshots.labels import unknown_snapshot
+from lastgood_server.node.state.space import denoted_by_label
 from lastgood_server.node.state.space_cache import SpaceMetadata
 from lastgood_server.node.tables.bulk import BulkSnapshot
 
@@ -167,7 +168,7 @@ class PastSpaces:
         """Returns the snapshots of a space that have the label, oldest first."""
         space = find_metadata(self._reader.registry, uid)
         snapshots = () if space is None else space.snapshots.values()
-        return [snapshot.facts for snapshot in snapshots if snapshot.facts.label == self._label[1:]]
+        return denoted_by_label(snapshots, self._label[1:], self._reader.registry.level)
 
     def _is_selected(self, name: str) -> bool:
         """Applies the rule of `Registry.visible_names_from` to the name of a deleted space."""

@@ -167,7 +167,7 @@ def pin_snapshot(registry: Registry, name: str, ref: str) -> PinnedVersion | Ref
         if isinstance(update_snapshot, Refusal):
             return update_snapshot
         snapshot = update_snapshot
-    elif (named_snapshot := space.find(ref)) is not None:
+    elif (named_snapshot := space.find(ref, registry.level)) is not None:
         snapshot = named_snapshot
     else:
         return unknown_snapshot(space, ref)

@@ -26,6 +26,7 @@ from typing import Final, NamedTuple, TypeAlias
 
 import numpy as np
 
+from lastgood_server.node.log.levels import FIRST_LEVEL
 from lastgood_server.node.log.results import PolicyRecord, SnapshotInfo
 from lastgood_server.node.pages.digest import LEAF_PAGES
 from lastgood_server.node.pages.heap import Heap, U32Array
@@ -304,10 +305,13 @@ class Spaces:
         return row, packed.heap, packed.first_slot(row)
 
     def first_page_at(self, uid: int, ref: str) -> FirstPage | None:
-        """Locates page 0 of the snapshot with this ID or `@label`. The slot is valid until the caller yields."""
+        """Locates page 0 of the snapshot with this ID or `@label`, which must not be a label of backups.
+
+        The slot is valid until the caller yields.
+        """
         space = self.objects.get(uid)
         if space is not None and space.packed_parts is None:
-            snapshot = space.find(ref)
+            snapshot = space.find(ref, FIRST_LEVEL)
             return (
                 None
                 if snapshot is None

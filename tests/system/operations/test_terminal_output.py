@@ -1,5 +1,6 @@
 """A terminal shows what happened on a real node: what each write replaced, and why each snapshot has its kind."""
 
+import json
 import re
 
 import pytest
@@ -26,8 +27,31 @@ def test_terminal_shows_what_each_record_replaced(run: Run) -> None:
         ["VERSION", "OFFSET", "LENGTH", "BEFORE"],
         ["1", "0", "9 B", "nothing (appended)"],
         ["2", "0", "9 B", '"door=shut"'],
-        ["3", "-", "-", "rollback to version 1"],
+        ["3", "-", "-", "rollback or import"],
     ]
+
+
+def test_terminal_states_only_what_a_record_proves(run: Run, tmp_path) -> None:
+    run("space", "create", "map")
+    for raw in (b"raw bytes", b"RAW"):
+        run("write", "map", "--offset", 4, "-", input=raw)
+    (tmp_path / "empty").write_bytes(b"")
+    run("import", "map", tmp_path / "empty")
+    for gold in (1, 2):
+        run("put", "map", json.dumps({"gold": gold, "tiles": "x" * 9_000}))
+    snapshot = run("snapshot", "create", "map", "--json").text
+    run("put", "map", "{}")
+    run("rollback", "map", "--to", f"snapshot:{json.loads(snapshot)['id']}")
+    *lines, hint = run("wal", "map").text.splitlines()
+    rows = [re.split(r" {2,}", line.strip()) for line in lines[1:]]
+    replaced = {lvc: {row[3] for row in rows if row[0] == lvc and not row[3].startswith("size")} for lvc in "2357"}
+    assert replaced == {
+        "2": {'"raw"'},
+        "3": {"rollback or import"},
+        "5": {"part of a state"},
+        "7": {f"rollback to snapshot {json.loads(snapshot)['id']}"},
+    }
+    assert hint.endswith("lastgood diff map version:5 version:6")
 
 
 def test_tail_shows_the_newest_records(run: Run) -> None:

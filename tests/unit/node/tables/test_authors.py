@@ -20,7 +20,7 @@ from lastgood_server.node.log.commands import (
     Tx,
 )
 from lastgood_server.node.log.levels import AUTHOR_LAST_USE, THIS_BUILD
-from lastgood_server.node.rollback.catch_up import CATCH_UPS_PER_TICK, pending_authors
+from lastgood_server.node.rollback.catch_up import CATCH_UPS_PER_TICK
 from lastgood_server.node.tables import authors
 from lastgood_server.node.tables.authors import AuthorTable
 from tests.compat.replay import Replay
@@ -77,7 +77,8 @@ def test_bulk_rollback_keeps_its_author_when_spaces_catch_up_later(rig: Rig) -> 
     rig.apply(*[Tx(f"room-{n}", [(0, b"bad")], ident=Authored(BOB)) for n in range(ROOMS)])
     rig.one(RollbackSpacesOp("@good", "room-", ident=Authored(ANN)))
     registry = rig.machine.registry
-    pending = [pending_authors(registry, f"room-{n}") for n in range(ROOMS)]
+    records = [rig.machine.version_reader.pending_records(f"room-{n}") for n in range(ROOMS)]
+    pending = [{lvc: record.author for lvc, record in by_lvc.items()} for by_lvc in records]
     assert {(lvc, registry.authors.get(who)) for one in pending for lvc, who in one.items()} == {(2, ANN)}
     rig.one(Tx("room-1", [(0, b"new")], ident=Authored(BOB)))
     assert by(rig, "room-1") == [BOB, ANN, BOB]

@@ -168,7 +168,7 @@ def test_labelled_snapshot_of_new_content_excludes_the_next_write(rig):
     assert created.created
     assert rig.bytes_of("c", snapshot="@v7") == rig.bytes_of("c", snapshot="1") == sent != rig.bytes_of("c")
     adopted, _ = rig.apply(AdoptOp("a", "b", "1", label="v7"), Tx("a", [(0, b"next")]))
-    kept = rig.machine.registry.by_name["a"].find("@v7")
+    kept = rig.machine.registry.by_name["a"].find("@v7", rig.machine.registry.level)
     assert kept.id == adopted.left_snapshot + 1
     assert rig.bytes_of("a", snapshot="@v7") == sent != rig.bytes_of("a")
     for bad in (CreateSpaceOp("d", label="7"), AdoptOp("a", "b", "1", label="@v")):
