@@ -35,7 +35,8 @@ pytestmark = pytest.mark.cluster
 PAGE_ITEMS = 3
 WRITE_COUNT = 7
 WRITE_BYTES = 4_096
-WORLD_BYTES = 5 << 19  # three chunks of an export
+CHUNK_BYTES = 128 << 10
+WORLD_BYTES = 10 * CHUNK_BYTES  # more than an export requests in advance
 NAMES = (f"world-{number}" for number in itertools.count())
 
 
@@ -146,8 +147,9 @@ def query_past_database(moment: str) -> Callable[[Subject], Any]:
 
 
 def export_to_file(subject: Subject) -> bytes:
-    subject.run("export", subject.name, "exported")
-    return (subject.user.folder / "exported").read_bytes()
+    path = subject.user.folder / "exported"
+    with_handle(lambda space: space.export_file(path, in_flight_bytes_max=CHUNK_BYTES))(subject)
+    return path.read_bytes()
 
 
 def send(subject: Subject) -> bytes:
@@ -190,7 +192,7 @@ READERS: dict[str, tuple[str, Callable[[Subject], Any]]] = {
     "database at a version": ("database", query_past_database("lvc:1")),
     "database at a label": ("database", query_past_database("turn-5")),
 }
-FAST_READERS = ["wal over HTTP", "wal command", "snapshots", "read-only export", "database at a label"]
+FAST_READERS = ["wal over HTTP", "wal command", "snapshots", "database at a label"]
 
 
 @pytest.fixture
@@ -208,6 +210,7 @@ def subjects(monkeypatch: pytest.MonkeyPatch) -> list[Subject]:
     monkeypatch.setattr(Stream, "call", with_hook(Stream.call))
     monkeypatch.setattr(HttpClient, "ask", with_hook(HttpClient.ask))
     monkeypatch.setattr(lastgood.space, "LISTING_LIMIT_MAX", PAGE_ITEMS)
+    monkeypatch.setattr(lastgood.files, "CHUNK_BYTES", CHUNK_BYTES)
     return subjects
 
 
