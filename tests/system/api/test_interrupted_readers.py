@@ -107,21 +107,22 @@ def database(edition: int) -> bytes:
         return connection.serialize()
 
 
-def follow_links(route: str, *, compares_epochs: bool = True) -> Callable[[Subject], list[Any]]:
+def follow_links(route: str, *, compares_uids: bool = True) -> Callable[[Subject], list[Any]]:
     """Returns a reader that pages through a listing over HTTP as the manual describes."""
 
     def read(subject: Subject) -> list[Any]:
         target = f"{subject.path}/{route}?limit={PAGE_ITEMS}"
         items = []
-        epochs = set()
+        uid = subject.api.good("GET", subject.path)["uid"]
         while target:
             subject.before_request()
             reply = subject.api.ask("GET", target)
-            epochs.add(reply.headers.get("x-lastgood-epoch"))
-            if reply.status != 200 or (compares_epochs and len(epochs) > 1):
+            if reply.status != 200:
                 raise ReportedGap
             items += [{**item, "root": None} for item in reply.body]
             target = "".join(re.findall("<(.*)>", reply.headers.get("link", "")))
+        if compares_uids and subject.api.good("GET", subject.path)["uid"] != uid:
+            raise ReportedGap
         return items
 
     return read
@@ -176,7 +177,7 @@ def wal_command(subject: Subject) -> list[Any]:
 
 # The kind of content that each reader needs, and the reader.
 READERS: dict[str, tuple[str, Callable[[Subject], Any]]] = {
-    "wal over HTTP": ("bytes", follow_links("wal", compares_epochs=False)),
+    "wal over HTTP": ("bytes", follow_links("wal", compares_uids=False)),
     "versions over HTTP": ("bytes", follow_links("versions")),
     "snapshots over HTTP": ("bytes", follow_links("snapshots")),
     "wal": ("bytes", with_handle(lambda space: [{"log_seq": r.log_seq, "at": r.at} for r in space.wal()])),
