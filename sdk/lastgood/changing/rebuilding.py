@@ -7,6 +7,7 @@ is loaded.
 from __future__ import annotations
 
 import dataclasses
+from collections import deque
 from collections.abc import Collection
 from enum import Enum
 from functools import lru_cache
@@ -14,6 +15,7 @@ from typing import Any
 
 import msgspec
 
+from lastgood.changing.encoded_bytes import KEY_SUFFIX, EncodedBytes
 from lastgood.changing.origins import SCALAR_TYPES, Origin, Origins, Path, path_text
 from lastgood.memento import exact
 from lastgood.memento.defaults import COLLECTION_TYPES
@@ -39,6 +41,7 @@ class Rebuilder:
     is refused. False if a class without a codec may have saved the state; its fields can be replaced freely."""
     was_json: bool
     awaits_migration: bool  # the state is older than the codec, and keeps its shape for a migration
+    encoded_bytes: EncodedBytes | None  # None if all bytes are stored as bytes
     rebuilt_values: list[tuple[Path, Any]] = dataclasses.field(default_factory=list)
     """All objects and containers of the changed state."""
     differs_from_class: bool = False  # set once an undeclared field has been added, or a declared one omitted
@@ -47,11 +50,13 @@ class Rebuilder:
     def rebuild(self, value: Any, path: Path) -> Any:
         """Returns `value` as plain data. Raises Unsavable if stored data would be lost."""
         cls: Any = type(value)
+        if cls is bytes and self.encoded_bytes is not None:
+            return self.encoded_bytes.to_stored(value, path)
         if cls in SCALAR_TYPES:
             return value
         if isinstance(value, dict):
             return self._rebuild_object(value, value, path)
-        if isinstance(value, COLLECTION_TYPES):
+        if isinstance(value, COLLECTION_TYPES) or (cls is deque and self.has_models):
             self.rebuilt_values.append((path, value))
             items = [self.rebuild(item, (*path, index)) for index, item in enumerate(value)]
             try:
@@ -72,6 +77,8 @@ class Rebuilder:
     def _rebuild_model(self, model: Any, path: Path) -> Any:
         self.has_models = True
         form = saved_form(model)
+        if self.encoded_bytes is not None:
+            self.encoded_bytes.add_model(model, form, path)
         if isinstance(form, dict) and not model.__pydantic_root_model__:
             return self._rebuild_object(model, form, path)
         return self.rebuild(form, path)
@@ -91,7 +98,10 @@ class Rebuilder:
         rebuilt_fields = {}
         for key, value in fields.items():
             stored_key = to_plain(key) if self.has_models else key.value if isinstance(key, Enum) else key
-            rebuilt_fields[stored_key] = value if type(value) in SCALAR_TYPES else self.rebuild(value, (*path, key))
+            if type(key) is bytes:
+                stored_key = self.rebuild(key, (*path, key, KEY_SUFFIX))
+            is_final = type(value) in SCALAR_TYPES and type(value) is not bytes
+            rebuilt_fields[stored_key] = value if is_final else self.rebuild(value, (*path, key))
         origin = self.origins.objects.get(id(instance))
         if origin is None:
             return rebuilt_fields

@@ -8,13 +8,10 @@ from __future__ import annotations
 
 import dataclasses
 import sys
-from base64 import b64encode
-from collections.abc import Iterator
 from functools import lru_cache
 from typing import Any, NamedTuple
 
 from lastgood.memento import exact
-from lastgood.memento.diagnostics import children
 from lastgood.memento.mirrors import is_model
 from lastgood.memento.models import accepted_names, leaves, to_plain
 
@@ -52,30 +49,6 @@ def find_stored_forms(model: Any, stored: dict[Any, Any]) -> dict[str, StoredFor
         if form.is_unchanged(model):
             forms[name] = form
     return forms
-
-
-def base64_as_text(data: Any, state: Any) -> Any:
-    """Returns the plain `data` of a state with strings in place of the bytes that its fields have encoded as base64.
-
-    `Base64Bytes` does that. JSON would encode them again, and any other bytes have no text that all readers understand.
-    """
-    encoded_values = set(map(b64encode, _bytes_within(state)))
-
-    def convert(item: Any) -> Any:
-        if isinstance(item, dict):
-            return {convert(key): convert(value) for key, value in item.items()}
-        if isinstance(item, list):
-            return list(map(convert, item))
-        return item.decode() if isinstance(item, bytes) and item in encoded_values else item
-
-    return convert(data)
-
-
-def _bytes_within(value: Any) -> Iterator[bytes]:
-    if isinstance(value, bytes):
-        yield value
-    for _, child in children(value):
-        yield from _bytes_within(child)
 
 
 @lru_cache(maxsize=1024)
