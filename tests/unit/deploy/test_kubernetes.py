@@ -223,7 +223,7 @@ def test_policy_admits_only_verified_images(changed: dict[str, Any], refused: st
 STUB_SOCKET_MODULE = """
 import _socket
 def getaddrinfo(host, port):
-    assert host == "lastgood-staying"
+    assert host == {host!r}
     with open("lookups", "a") as lookups:
         remaining_errors = {errors}[lookups.tell() :]
         lookups.write("x")
@@ -244,8 +244,16 @@ def getaddrinfo(host, port):
         (["EAI_AGAIN", "EAI_NODATA", "EAI_NODATA"], False),
     ],
 )
+@pytest.mark.parametrize(
+    ("search_domains", "host"),
+    [
+        ("games.svc.k8s.example svc.k8s.example k8s.example", "lastgood-staying.games.svc.k8s.example."),
+        ("corp.example games.svc.cluster.local.", "lastgood-staying.games.svc.cluster.local."),
+        ("corp.example", "lastgood-staying"),
+    ],
+)
 def test_pod_needed_for_quorum_waits_unless_all_pods_stop(
-    lookup_errors: list[str], waits: bool, folder: Path, tmp_path: Path
+    lookup_errors: list[str], waits: bool, search_domains: str, host: str, folder: Path, tmp_path: Path
 ) -> None:
     """Runs the preStop script with stub commands. The node is needed until all `lookup_errors` have been used."""
     objects = build("three", folder)
@@ -260,11 +268,12 @@ def test_pod_needed_for_quorum_waits_unless_all_pods_stop(
     for name, text in commands.items():
         (tmp_path / name).write_text(f"#!/bin/sh\n{text}\n")
         (tmp_path / name).chmod(0o755)
-    (tmp_path / "socket.py").write_text(STUB_SOCKET_MODULE.format(errors=lookup_errors))
-    given = {"PATH": f"{tmp_path}:{os.environ['PATH']}"}
-    subprocess.run(
-        container["lifecycle"]["preStop"]["exec"]["command"], cwd=tmp_path, env=given, timeout=60, check=True
-    )
+    (tmp_path / "socket.py").write_text(STUB_SOCKET_MODULE.format(errors=lookup_errors, host=host))
+    (tmp_path / "resolv.conf").write_text(f"nameserver 127.0.0.1\nsearch {search_domains}\noptions ndots:5\n")
+    hook = container["lifecycle"]["preStop"]["exec"]["command"]
+    hook = [word.replace("/etc/resolv.conf", "resolv.conf") for word in hook]
+    given = {"PATH": f"{tmp_path}:{os.environ['PATH']}", "NAMESPACE": "games"}
+    subprocess.run(hook, cwd=tmp_path, env=given, timeout=60, check=True)
     assert (tmp_path / "waited").exists() == waits
 
 
