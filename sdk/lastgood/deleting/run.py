@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 from typing import Final, TypeAlias
 
@@ -73,7 +73,7 @@ class BulkDeletion:
         store: Cluster,
         criteria: Criteria,
         progress: DeletionProgress | None,
-        on_deleted: Callable[[str], None] | None = None,
+        on_deleted: Callable[[str], Awaitable[None]] | None = None,
     ) -> None:
         self._on_deleted = on_deleted
         self._store = store
@@ -176,7 +176,7 @@ class BulkDeletion:
         else:
             self._deleted[selection.cluster].append(candidate)
             if self._on_deleted is not None:
-                self._on_deleted(candidate.name)
+                await self._on_deleted(candidate.name)
             self._advance("deleted", 1)
 
     def _advance(self, phase: str, space_count: int) -> None:

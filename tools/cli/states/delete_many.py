@@ -16,6 +16,7 @@ from lastgood.deleting.clusters import Cluster, clusters_of, naming_outage
 from lastgood.deleting.retention import list_deleted
 from lastgood.deleting.run import DELETES_IN_FLIGHT, BulkDeletion, SpacesDeleted
 from lastgood.requests import RestoreSpace
+from lastgood_server.tools.cli.background_output import drain_stdout
 from lastgood_server.tools.cli.byte_progress import PROGRESS_LINE_INTERVAL_S
 from lastgood_server.tools.cli.client import Client, Failure
 from lastgood_server.tools.cli.output import STATUS_DELAY_S, Output, format_count, shell_quote, size_text, warn
@@ -44,15 +45,19 @@ class _ProgressPrinter:
 
 
 class _NameLog:
-    """Writes each deleted name to a pipe immediately, so that a job's log is correct even if the job is killed."""
+    """Writes each deleted name to a pipe immediately, so that a job's log is correct even if the job is killed.
+
+    The deletion waits for a slow reader, so that it never gets far ahead of the log.
+    """
 
     def __init__(self, out: Output) -> None:
         self._out = out
         self.error: OSError | None = None
 
-    def __call__(self, name: str) -> None:
+    async def __call__(self, name: str) -> None:
         try:
             self._out.say(f"deleted {name}")
+            await drain_stdout()
         except OSError as error:  # A reader such as `head` must not stop the deletion halfway.
             self.error = error
 
