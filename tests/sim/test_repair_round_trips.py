@@ -6,9 +6,12 @@ The node is simulated, so durations are counts of round trips and do not depend 
 from __future__ import annotations
 
 import asyncio
+import random
 from collections.abc import Iterator
 from contextlib import closing
+from functools import partial
 
+import msgspec
 import pytest
 
 from lastgood import requests
@@ -20,7 +23,13 @@ from tests.sim.twins.limits import Limits
 from tests.sim.twins.node import TwinNode
 
 ROOMS = [f"room-{number:03}" for number in range(120)]
+HEAVY_ROOMS = ROOMS[-40:]
+HEAVY_BYTES = 40_000
 ROUND_TRIP_S = 0.09  # simulated timers fire every 0.1 s
+
+
+def incompressible_text(chars: int) -> str:
+    return random.Random(chars).randbytes(chars // 2).hex()
 
 
 class Incident:
@@ -31,6 +40,8 @@ class Incident:
         self.round_trip_s = 0.0
         self.script_s = 0.0
         self.script_calls = 0
+        self.bytes_in_flight = 0
+        self.peak_bytes_in_flight = 0
         self._send_directly = node.send
         node.send = self._send_through_link
         self.run(self.save(ROOMS, gold=10))
@@ -42,13 +53,24 @@ class Incident:
         return self.node.run(lambda _: coroutine)
 
     async def _send_through_link(self, request):
+        response = await self._send_directly(request)
+        size_bytes = len(msgspec.msgpack.encode([request, response], enc_hook=repr))
+        self.bytes_in_flight += size_bytes
+        self.peak_bytes_in_flight = max(self.peak_bytes_in_flight, self.bytes_in_flight)
         await asyncio.sleep(self.round_trip_s)
-        return await self._send_directly(request)
+        self.bytes_in_flight -= size_bytes
+        return response
 
-    async def save(self, names: list[str], gold: int, chat_chars: int = 0) -> None:
-        data = b'{"gold":%d,"chat":"%b"}' % (gold, b"x" * chat_chars)
+    async def save(self, names: list[str], gold: int) -> None:
+        data = b'{"gold":%d,"chat":""}' % gold
         for name in names:
             await self._send_directly(requests.PutState(space=name, data=data, create=True))
+
+    async def save_large(self, names: list[str], gold: int, chat_chars: int) -> None:
+        """Uses the SDK, because the simulated node has no sandbox in which to parse a large state."""
+        for name in names:
+            room = await self.node.store.space(name)
+            await room.save({"gold": gold, "chat": incompressible_text(chat_chars)})
 
     async def _refund(self, case):
         self.script_calls += 1
@@ -131,11 +153,73 @@ def test_nearby_repair_with_a_slow_script_does_not_raise_its_concurrency(inciden
 
 
 def test_few_large_rooms_are_in_memory_even_after_many_small_ones(
-    incident: Incident, concurrent_names: list[set[str]], monkeypatch
+    incident: Incident, concurrent_names: list[set[str]]
 ) -> None:
-    monkeypatch.setattr(concurrency, "SMALL_SPACE_BYTES_MAX", 4_500)
     large_rooms = ROOMS[-30:]
-    incident.run(incident.save(large_rooms, gold=100, chat_chars=5_000))
+    incident.run(incident.save_large(large_rooms, gold=100, chat_chars=concurrency.IN_FLIGHT_BYTES_MAX))
     incident.run(incident.count_round_trips(incident.repair(dry_run=True)))
     assert max(map(len, concurrent_names)) > 3 * concurrency.SPACES_MIN
     assert max(len(names.intersection(large_rooms)) for names in concurrent_names) <= concurrency.SPACES_MIN
+
+
+@pytest.mark.parametrize("heavy_part", ["before", "now", "repaired"])
+def test_quick_rooms_do_not_let_the_heavy_ones_after_them_fill_the_link(incident: Incident, heavy_part: str) -> None:
+    def save_heavy_rooms(part: str, gold: int) -> None:
+        incident.run(incident.save_large(HEAVY_ROOMS, gold, chat_chars=HEAVY_BYTES if part == heavy_part else 0))
+
+    async def refund(case):
+        is_heavy = heavy_part == "repaired" and case["space"] in HEAVY_ROOMS
+        return {"gold": 10, "chat": incompressible_text(HEAVY_BYTES if is_heavy else 0)}
+
+    save_heavy_rooms("before", gold=10)
+    since = rfc3339(incident.node.wall_ms)
+    incident.node.advance(1_000)
+    incident.run(incident.save(ROOMS[: -len(HEAVY_ROOMS)], gold=200))
+    save_heavy_rooms("now", gold=200)
+    store = incident.node.store
+    options = {"prefix": "room-", "since": since, "ignore_deleted": True}  # the search for purges needs a sandbox
+    incident.run(incident.count_round_trips(store.repair("gold", refund, dry_run=True, **options)))
+    incident.run(incident.count_round_trips(store.repair("gold", refund, **options)))
+    incident.run(incident.count_round_trips(store.undo_repair("gold")))
+    assert incident.run(incident.gold()) == {200}
+    oldest_rooms_bytes = concurrency.SPACES_MIN * HEAVY_BYTES
+    assert oldest_rooms_bytes / 2 < incident.peak_bytes_in_flight < oldest_rooms_bytes + concurrency.IN_FLIGHT_BYTES_MAX
+
+
+def test_few_rooms_read_their_steps_at_a_time(incident: Incident) -> None:
+    """The size of the steps is unknown beforehand, even if a room is small at both moments."""
+    send_through_link = incident.node.send
+    reading_names = set()
+    reader_counts = []
+
+    async def count_readers(request):
+        if not isinstance(request, requests.LogState):
+            return await send_through_link(request)
+        reading_names.add(request.space)
+        reader_counts.append(len(reading_names))
+        response = await send_through_link(request)
+        reading_names.remove(request.space)
+        return response
+
+    incident.node.send = count_readers
+    incident.run(incident.count_round_trips(incident.repair(dry_run=True, exact_steps=True)))
+    assert max(reader_counts) == concurrency.SPACES_MIN
+
+
+def test_records_of_earlier_repairs_are_read_concurrently(incident: Incident) -> None:
+    async def add_gold(case):
+        return case["now"] | {"gold": case["now"]["gold"] + 1}
+
+    async def count_round_trips_of_dry_run() -> float:
+        clock = asyncio.get_running_loop().time
+        incident.round_trip_s = ROUND_TRIP_S
+        started_at_s = clock()
+        report = await store.repair("new", incident._refund, names=ROOMS[:1], since="lvc:1", dry_run=True)
+        assert (report.changed, len(report.warnings)) == (ROOMS[:1], repair_count)
+        return (clock() - started_at_s) / ROUND_TRIP_S
+
+    store = incident.node.store
+    repair_count = 64
+    for number in range(repair_count):  # a partial has no source, so no repair counts as a repetition
+        incident.run(store.repair(f"old-{number}", partial(add_gold), names=ROOMS[:1], since="lvc:1"))
+    assert incident.run(count_round_trips_of_dry_run()) < repair_count

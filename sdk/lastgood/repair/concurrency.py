@@ -4,6 +4,9 @@ A few spaces keep a nearby cluster busy, and more would only take CPU time from 
 more, because most of its spaces are waiting for the network. Their number is estimated from the number of spaces that
 were completed during the last few round trips. It therefore stays small if the nodes, the link or the script are slow,
 and a space waits in their queues for at most about 18 round trips longer.
+
+Quick spaces say nothing about the ones that follow them, which could fill a thin link until requests time out. Only the
+SPACES_MIN oldest spaces therefore transfer any amount. The others proceed while the total in flight is small.
 """
 
 from __future__ import annotations
@@ -11,7 +14,8 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import AsyncIterator, Callable
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
+from contextlib import asynccontextmanager
+from itertools import islice
 from math import inf
 from typing import Final
 
@@ -19,20 +23,23 @@ SPACES_MIN: Final = 8
 SPACES_MAX: Final = 64
 RECENT_ROUND_TRIPS: Final = 6  # about as many as one space needs in a phase
 SPACES_PER_COMPLETION: Final = 3  # above 1, so that the limit grows quickly while distance is the only obstacle
-SMALL_SPACE_BYTES_MAX: Final = 256 << 10
+IN_FLIGHT_BYTES_MAX: Final = 256 << 10  # takes 8 s at 256 kbit/s
 
 
 class Concurrency:
-    """Admits spaces in the order of their arrival. `clock` returns seconds."""
+    """Admits spaces in the order of their arrival. `clock` returns seconds.
+
+    `history_reads` must be held to read past states of unknown size, such as steps.
+    """
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
         self._round_trip_s = inf
         self._completion_times_s = deque[float](maxlen=SPACES_MAX)
-        self._active_count = 0
+        self._reserved_bytes: dict[str, int] = {}  # by the name of each active space, oldest first
         self._admission_lock = asyncio.Lock()
         self._completed = asyncio.Event()
-        self._large_spaces = asyncio.Semaphore(SPACES_MIN)
+        self.history_reads = asyncio.Semaphore(SPACES_MIN)
 
     def record_round_trip(self, duration_s: float) -> None:
         """Records the duration of a cheap request. The shortest one has spent the least time in queues."""
@@ -47,19 +54,28 @@ class Concurrency:
         return min(SPACES_MAX, SPACES_MIN + SPACES_PER_COMPLETION * recent_count)
 
     @asynccontextmanager
-    async def admit(self) -> AsyncIterator[None]:
+    async def admit(self, name: str) -> AsyncIterator[None]:
         async with self._admission_lock:
-            while self._active_count >= self.limit:
+            while len(self._reserved_bytes) >= self.limit:
                 self._completed.clear()
                 await self._completed.wait()
-            self._active_count += 1
+            self._reserved_bytes[name] = 0
         try:
             yield
         finally:
-            self._active_count -= 1
+            del self._reserved_bytes[name]
             self._completion_times_s.append(self._clock())
             self._completed.set()
 
-    def memory_for(self, size_bytes: int) -> AbstractAsyncContextManager[None]:
-        """Limits the number of large states in memory, even if small ones have just raised the limit."""
-        return self._large_spaces if size_bytes > SMALL_SPACE_BYTES_MAX else nullcontext()
+    async def reserve(self, name: str, size_bytes: int) -> None:
+        """Waits until an admitted space may transfer this much in one request. This also limits the states in memory.
+
+        The caller must hold no lock, because it may have to wait for older spaces to complete.
+        """
+        while name not in islice(self._reserved_bytes, SPACES_MIN):
+            added_bytes = size_bytes - self._reserved_bytes[name]
+            if added_bytes <= 0 or sum(self._reserved_bytes.values()) + added_bytes <= IN_FLIGHT_BYTES_MAX:
+                break
+            self._completed.clear()
+            await self._completed.wait()
+        self._reserved_bytes[name] = max(self._reserved_bytes[name], size_bytes)

@@ -2,7 +2,8 @@
 
 That happens when an incident is divided among several commands after a trial run. Two bugs can also share a period, and
 even do equal damage, so a space is skipped only if the same script made the same change. Any other overlap causes a
-warning.
+warning. A change that the state at `since` already contains belongs to an earlier incident, even if its label had the
+same name.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import math
 import sys
+from collections.abc import Iterator
 from contextlib import suppress
 from datetime import datetime
 from typing import Any, Final
@@ -29,12 +31,16 @@ from lastgood.states.differences import diff_fields
 from lastgood.states.fields import ABSENT
 
 NAMES_SHOWN_MAX: Final = 3
+CONCURRENT_RECORDS: Final = 8
 
 
 class OtherRepairs:
     """Compares the changes that one repair plans with the records of all others."""
 
-    def __init__(self, store: RepairClient, own_name: str, script_checksum: int) -> None:
+    def __init__(
+        self, store: RepairClient, own_name: str, script_checksum: int, history_reads: asyncio.Semaphore
+    ) -> None:
+        self._history_reads = history_reads
         self._store = store
         self._own_name = own_name
         self._script_checksum = script_checksum
@@ -43,24 +49,50 @@ class OtherRepairs:
         self._lock = asyncio.Lock()
         self._overlaps: dict[str, set[str]] = {}  # the spaces that need a warning, by the name of the other repair
 
-    async def check(self, space: RepairHandle, info: SpaceInfo, period: str, old: SavedState, new: Memento) -> None:
-        """Raises Leave if this script has made the change from `old` to `new` before, and that change still holds."""
+    async def check(
+        self, space: RepairHandle, info: SpaceInfo, period: str, before_lvc: int, old: SavedState, new: Memento
+    ) -> None:
+        """Raises Leave if this script has made the change from `old` to `new` before, and that change still holds.
+
+        `before_lvc` is the version of the space at the beginning of the period.
+        """
         for name, other_record in (await self._load_records(period)).items():
             try:
-                entry = await _find_entry(name, other_record, space, info)
-                if entry is None or not _periods_overlap(entry.period, period):
+                entry = await self._find_entry(name, other_record, space, info)
+                if entry is None or entry.lvc <= before_lvc or not _periods_overlap(entry.period, period):
                     continue
                 is_same_script = entry.script != UNKNOWN_SCRIPT and entry.script == self._script_checksum
-                is_repeated = (
-                    is_same_script and entry.period == period and _would_repeat(entry, old, SavedState(bytes(new)))
-                )
+                is_repeated = is_same_script and entry.period == period
                 if is_repeated:
-                    await check_not_reverted(space, info, entry)
+                    async with self._history_reads:
+                        entry = await _with_states(entry, other_record)
+                        is_repeated = _would_repeat(entry, old, SavedState(bytes(new)))
+                        if is_repeated:
+                            await check_not_reverted(space, info, entry)
             except (Leave, OutsideWindow):  # it may have been reverted, or its outcome is unknown
                 is_repeated = False
             if is_repeated:
                 raise Leave(f"the repair {name!r} has already made the same change for this period")
             self._overlaps.setdefault(name, set()).add(space.name)
+
+    async def _find_entry(
+        self, name: str, other_record: record.RepairRecord, space: RepairHandle, info: SpaceInfo
+    ) -> record.Repaired | None:
+        """Returns another repair's change of a space, unless it was undone. A recorded change lacks its states.
+
+        The other run may have ended before recording its change.
+        """
+        announcement = other_record.announcements.get(space.name)
+        if announcement is not None and announcement.uid == info.uid:
+            async with self._history_reads:
+                lvc = await find_transaction(space, announcement.tx_id, announcement.lvc, info.lvc)
+                if lvc is not None:
+                    is_undo = announcement.tx_id != f"repair:{name}"
+                    return None if is_undo else await record.describe_save(space, lvc, announcement)
+        line = other_record.repaired.get(space.name)
+        if line is None or line.uid != info.uid:
+            return None
+        return record.Repaired(space.name, line.uid, line.lvc, b"", line.period, line.script)
 
     def warnings(self) -> list[str]:
         warnings = [_describe_overlap(name, sorted(spaces)) for name, spaces in sorted(self._overlaps.items())]
@@ -74,19 +106,37 @@ class OtherRepairs:
     async def _load_records(self, period: str) -> dict[str, record.RepairRecord]:
         async with self._lock:
             if self._records is None:
-                records = {}
+                records: dict[str, record.RepairRecord] = {}
+                names = iter(await self._list_names(period))
+                readers = [asyncio.create_task(self._read_records(names, records)) for _ in range(CONCURRENT_RECORDS)]
                 try:
-                    async for info in self._store.spaces(record.SPACE_PREFIX):
-                        name = info.name.removeprefix(record.SPACE_PREFIX)
-                        if name != self._own_name and not _predates(info, period):
-                            with suppress(RepairFailed, NotFound):  # it is not a record, or has just been deleted
-                                other_record = record.RepairRecord(self._store, name)
-                                await other_record.load()
-                                records[name] = other_record
-                except Forbidden:
-                    self._is_forbidden = True
-                self._records = records
+                    await asyncio.gather(*readers)
+                finally:
+                    for reader in readers:
+                        reader.cancel()
+                self._records = dict(sorted(records.items()))
             return self._records
+
+    async def _list_names(self, period: str) -> list[str]:
+        try:
+            infos = [info async for info in self._store.spaces(record.SPACE_PREFIX) if not _predates(info, period)]
+        except Forbidden:
+            self._is_forbidden = True
+            return []
+        names = (info.name.removeprefix(record.SPACE_PREFIX) for info in infos)
+        return [name for name in names if name != self._own_name]
+
+    async def _read_records(self, names: Iterator[str], records: dict[str, record.RepairRecord]) -> None:
+        for name in names:
+            other_record = record.RepairRecord(self._store, name)
+            try:
+                await other_record.load()
+            except (RepairFailed, NotFound):  # it is not a record, or has just been deleted
+                continue
+            except Forbidden:
+                self._is_forbidden = True
+            else:
+                records[name] = other_record
 
 
 def _predates(info: SpaceInfo, period: str) -> bool:
@@ -113,20 +163,10 @@ def _is_before(since: str, until: str) -> bool:
     return False
 
 
-async def _find_entry(
-    name: str, other_record: record.RepairRecord, space: RepairHandle, info: SpaceInfo
-) -> record.Repaired | None:
-    """Returns another repair's change of a space, unless it was undone. Its run may have ended before recording it."""
-    announcement = other_record.announcements.get(space.name)
-    if announcement is not None and announcement.uid == info.uid:
-        lvc = await find_transaction(space, announcement.tx_id, announcement.lvc, info.lvc)
-        if lvc is not None:
-            is_undo = announcement.tx_id != f"repair:{name}"
-            return None if is_undo else await record.describe_save(space, lvc, announcement)
-    if space.name not in other_record.repaired:
-        return None
-    entry = await other_record.read_repair_entry(space.name)
-    return entry if entry.uid == info.uid else None
+async def _with_states(entry: record.Repaired, other_record: record.RepairRecord) -> record.Repaired:
+    line = other_record.repaired.get(entry.space)
+    is_recorded = line is not None and (line.uid, line.lvc) == (entry.uid, entry.lvc)
+    return await other_record.read_repair_entry(entry.space) if is_recorded else entry
 
 
 def _would_repeat(entry: record.Repaired, old: SavedState, new: SavedState) -> bool:

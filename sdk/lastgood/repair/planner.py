@@ -13,6 +13,7 @@ import msgspec
 from lastgood.answers import SpaceInfo
 from lastgood.memento.frame import Memento
 from lastgood.repair.caveats import Caveats
+from lastgood.repair.concurrency import Concurrency
 from lastgood.repair.history import SpaceHistory, read_history
 from lastgood.repair.outcome import Leave, RepairFailed
 from lastgood.repair.phases import ChangePlan, Transform
@@ -36,6 +37,7 @@ class RepairPlanner:
     runner: ScriptRunner
     spool: Spool
     caveats: Caveats
+    concurrency: Concurrency
 
     @property
     def _wants_steps(self) -> bool:
@@ -52,6 +54,8 @@ class RepairPlanner:
                 self._record_thinning(space.name)
         if not span.has_changed:
             return None
+        sizes = [version.size for version in (span.before, span.after, *span.predecessors) if version is not None]
+        await self.concurrency.reserve(space.name, max(sizes, default=0))
         plan = await self._read_plan(space, info, span, self.sample)
         if self.sample.fields:
             plan.with_whole_steps = partial(self._read_plan, space, info, span, StepSample())
@@ -61,23 +65,21 @@ class RepairPlanner:
         self, space: RepairHandle, info: SpaceInfo, span: VersionSpan, sample: StepSample
     ) -> ChangePlan:
         # The plan must not refer to the span, which contains entire states.
-        check_rollbacks = partial(self._check_rollbacks, span.before.lvc_in_current_space if span.before else 0)
+        before_lvc = span.before.lvc_in_current_space if span.before else 0
+        check_rollbacks = partial(self._check_rollbacks, before_lvc)
         await check_rollbacks(space)
         history = await read_history(
-            space,
-            self.spool,
-            span.before,
-            span.after,
-            span.predecessors,
-            steps=self._wants_steps,
-            sample=sample,
+            space, self.spool, span.before, span.after, span.predecessors, steps=self._wants_steps, sample=sample
         )
+        if self._wants_steps and span.after is not None:
+            async with self.concurrency.history_reads:
+                await history.read_steps_up_to(space, span.after.lvc, span.after.size)
         if history.is_thinned:
             self._record_thinning(space.name)
         steps_reach_now = self._wants_steps and self.options.until is None
         prepare = partial(_prepare_transform, self.runner, history, self.caveats, after_is_now=steps_reach_now)
         extend_history = partial(self._extend_history, history) if steps_reach_now else None
-        return ChangePlan(prepare, check_rollbacks, info.uid, info.epoch, extend_history)
+        return ChangePlan(prepare, check_rollbacks, info.uid, info.epoch, extend_history, before_lvc=before_lvc)
 
     async def _check_rollbacks(self, before_lvc: int, space: RepairHandle) -> None:
         if not self.options.rolled_back_too and await find_rollback_targets(space, before_lvc, self.window.since.time):

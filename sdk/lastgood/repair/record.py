@@ -9,6 +9,7 @@ is conditional on the version of the record that this run last saw, so only one 
 from __future__ import annotations
 
 import asyncio
+import sys
 import zlib
 from collections.abc import AsyncIterator
 from contextlib import suppress
@@ -34,6 +35,8 @@ SPACE_PREFIX: Final = "repair."
 NAME_CHARS_MAX: Final = 100
 HEADER: Final = b'{"lastgood":"repair","format":1}\n'
 PIECE_BYTES: Final = 1 << 20  # the size of one read or append; a single line may be longer
+FIRST_PIECE_BYTES: Final = 32 << 10  # several records are read at a time, possibly over a thin link
+QUICK_READ_S: Final = 2.0  # the next piece is twice as large after a read that took less than this
 RUNS_MAX: Final = 16  # the most recent runs, which the history shows
 RUNS_BYTES_MAX: Final = 32 << 10
 _RUNS_MEMBER: Final = b',"runs":'
@@ -151,9 +154,15 @@ async def describe_save(space: RepairHandle, lvc: int, announcement: Saving) -> 
     return Repaired(space.name, space.uid, lvc, states, announcement.period, announcement.script)
 
 
-class _LineLocation(NamedTuple):
+class _RepairedLine(NamedTuple):
+    """The location of a `Repaired` line, and its small fields."""
+
     offset: int
     length: int
+    uid: int
+    lvc: int
+    period: str
+    script: int
 
 
 class RepairRecord:
@@ -177,7 +186,7 @@ class RepairRecord:
         self._run: RunSummary | None = None
         self._clock_offset_s = 0.0  # from the event loop's time to the cluster's
         self.announcements: dict[str, Saving] = {}
-        self.repaired: dict[str, _LineLocation] = {}
+        self.repaired: dict[str, _RepairedLine] = {}
         self.undone: set[str] = set()
 
     @property
@@ -230,7 +239,8 @@ class RepairRecord:
         if isinstance(line, Saving):
             self.announcements[line.space] = line
         elif isinstance(line, Repaired):
-            self.repaired[line.space] = _LineLocation(self._size, length)
+            period = sys.intern(line.period)  # most lines have the same one
+            self.repaired[line.space] = _RepairedLine(self._size, length, line.uid, line.lvc, period, line.script)
             self.undone.discard(line.space)
         elif isinstance(line, Undone):
             self.repaired.pop(line.space, None)
@@ -309,9 +319,16 @@ class RepairRecord:
 
 
 async def _read_lines(space: RepairHandle, start: int, stop: int) -> AsyncIterator[bytes]:
+    clock = asyncio.get_running_loop().time
     partial_line = b""
-    for offset in range(start, stop, PIECE_BYTES):
-        piece = await space.read(offset, min(PIECE_BYTES, stop - offset))
+    offset = start
+    piece_bytes = FIRST_PIECE_BYTES
+    while offset < stop:
+        started_at_s = clock()
+        piece = await space.read(offset, min(piece_bytes, stop - offset))
+        offset += piece_bytes
+        if clock() - started_at_s < QUICK_READ_S:
+            piece_bytes = min(2 * piece_bytes, PIECE_BYTES)
         *complete_lines, partial_line = (partial_line + piece).split(b"\n")
         for line in complete_lines:
             yield line

@@ -86,6 +86,17 @@ async def test_same_change_for_a_later_period_is_made(scene):
     assert (report.left, report.warnings, await scene.gold()) == ({}, [], [10, 100])
 
 
+async def test_new_incident_is_repaired_after_its_label_was_taken_again(scene):
+    for name in ("march", "april"):
+        await scene.store.snapshot_many(prefix=scene.prefix, label="good")
+        await asyncio.gather(*(scene.earn(room, 90) for room in scene.rooms))
+        report = await scene.store.repair(f"{scene.name}.{name}", deduct_90, prefix=scene.prefix, since="good")
+        assert (report.changed, report.warnings, await scene.gold()) == (scene.names, [], [100, 100])
+    report = await scene.store.repair(f"{scene.name}.again", deduct_90, prefix=scene.prefix, since="good")
+    assert (list(report.left), await scene.gold()) == (scene.names, [100, 100])
+    assert f"{scene.name}.april" in report.left[scene.names[0]]
+
+
 @pytest.mark.parametrize("difference", ["later end", "open end", "later start"])
 async def test_overlapping_period_causes_a_warning(scene, difference):
     await run_trial(scene, deduct_90)
