@@ -324,6 +324,15 @@ def test_404_from_a_proxy_is_retried_and_leaves_the_outcome_unknown(do, meddler,
         assert do("save") == ["unknown"]
 
 
+@clients(*TODAY)
+@pytest.mark.parametrize("content_type", ["application/json", "text/html"])
+def test_problem_document_is_recognized_whatever_its_content_type(do, meddler, room, content_type):
+    problem = room.api.ask("GET", f"{room.path}-missing/state").content
+    meddler.once(LOAD, lambda _: Reply(404, {"content-type": content_type}, problem))
+    (output,) = do("load")  # a retry would reach the node and succeed
+    assert "not_found" in output
+
+
 def repeat_as_before_0_6(request):
     """Sends a save twice. The second gets 412, as from a node that does not recognize it."""
     lose_answer()(request)

@@ -239,13 +239,14 @@ def _error_from_response(response: http.client.HTTPResponse) -> Refused | http.c
     """Returns Refused, unless the response is a proxy's report that it did not reach a node."""
     status = response.status
     body = response.read()
-    # A node sends the problem document of a redirect as plain JSON.
-    if status == 307 or response.headers.get_content_type() == "application/problem+json":
-        with suppress(ValueError, KeyError, TypeError):
-            problem = json.loads(body)
-            if isinstance(problem["code"], str):
-                nodes = problem.get("nodes", ()) if status in REDIRECT_STATUSES else ()
-                return Refused(status, str(problem["detail"]), nodes)
+    # A node sends the problem document of a redirect as plain JSON, and a gateway may rewrite any Content-Type.
+    has_media_type = status == 307 or response.headers.get_content_type() == "application/problem+json"
+    with suppress(ValueError, KeyError, TypeError):
+        problem = json.loads(body)
+        code = problem["code"]
+        if isinstance(code, str) and (has_media_type or problem["type"] == f"urn:lastgood:{code}"):
+            nodes = problem.get("nodes", ()) if status in REDIRECT_STATUSES else ()
+            return Refused(status, str(problem["detail"]), nodes)
     detail = f"status {status} came from a proxy or another server, not from a node"
     return http.client.HTTPException(detail) if status == 404 or status >= 500 else Refused(status, detail)
 
