@@ -107,8 +107,8 @@ class OtherRepairs:
         async with self._lock:
             if self._records is None:
                 records: dict[str, record.RepairRecord] = {}
-                names = iter(await self._list_names(period))
-                readers = [asyncio.create_task(self._read_records(names, records)) for _ in range(CONCURRENT_RECORDS)]
+                infos = iter(await self._list_records(period))
+                readers = [asyncio.create_task(self._read_records(infos, records)) for _ in range(CONCURRENT_RECORDS)]
                 try:
                     await asyncio.gather(*readers)
                 finally:
@@ -117,20 +117,20 @@ class OtherRepairs:
                 self._records = dict(sorted(records.items()))
             return self._records
 
-    async def _list_names(self, period: str) -> list[str]:
+    async def _list_records(self, period: str) -> list[SpaceInfo]:
         try:
             infos = [info async for info in self._store.spaces(record.SPACE_PREFIX) if not _predates(info, period)]
         except Forbidden:
             self._is_forbidden = True
             return []
-        names = (info.name.removeprefix(record.SPACE_PREFIX) for info in infos)
-        return [name for name in names if name != self._own_name]
+        return [info for info in infos if info.name != record.SPACE_PREFIX + self._own_name]
 
-    async def _read_records(self, names: Iterator[str], records: dict[str, record.RepairRecord]) -> None:
-        for name in names:
+    async def _read_records(self, infos: Iterator[SpaceInfo], records: dict[str, record.RepairRecord]) -> None:
+        for info in infos:
+            name = info.name.removeprefix(record.SPACE_PREFIX)
             other_record = record.RepairRecord(self._store, name)
             try:
-                await other_record.load()
+                await other_record.load_lines(info)
             except (RepairFailed, NotFound):  # it is not a record, or has just been deleted
                 continue
             except Forbidden:

@@ -20,6 +20,7 @@ import msgspec
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
+from lastgood.answers import SpaceInfo
 from lastgood.api.events import NAMED
 from lastgood.connection.calls import none_if_not_found
 from lastgood.errors import Conflict, NotFound, OutsideWindow, StaleEpoch, TooLarge
@@ -218,8 +219,11 @@ class RepairRecord:
         now = datetime.fromisoformat(await home_cluster.moment_text(timedelta()))
         self._clock_offset_s = now.timestamp() - asyncio.get_running_loop().time()
         info = await none_if_not_found(self._store.space_info(self._space_name))
-        if info is None:
-            return
+        if info is not None:
+            await self.load_lines(info)
+
+    async def load_lines(self, info: SpaceInfo) -> None:
+        """Like `load`, with fewer round trips, for a record that is known to exist and will not be written."""
         self._space = await self._store._current_handle(info)
         self._lvc = info.lvc
         if info.size and await self._space.read(0, len(HEADER)) != HEADER:

@@ -18,7 +18,7 @@ import lastgood
 from lastgood_server.tools import certs
 from lastgood_server.tools.cli.states.watch_exec import FailoverClient, NoUsableNode, Refused, WatchOptions
 from lastgood_server.tools.local_config import HOST
-from tests.system.contract_client import PATIENCE_S, Client, Reply, send
+from tests.system.contract_client import PATIENCE_S, Client, send
 from tests.system.proxies import Meddler, nginx
 from tests.waiting import until
 
@@ -75,14 +75,10 @@ def test_all_files_of_the_console_come_from_one_node(running, tmp_path: Path) ->
         assert len(serving_nodes(proxy)) == 1
 
 
-def test_watch_exec_recognizes_a_problem_document_whatever_its_content_type(running) -> None:
-    def rewrite_content_type(request):
-        reply = request.send()
-        return Reply(reply.status, {"content-type": "text/html"}, reply.content)
-
-    with closing(Meddler(running.endpoints[:1])) as gateway:
-        gateway.once("^GET /v1/spaces/watched", rewrite_content_type)
-        options = WatchOptions("watched", [], gateway.urls, None, None, PATIENCE_S, 1, False, False)
+def test_watch_exec_recognizes_a_problem_document_whatever_its_content_type(running, tmp_path: Path) -> None:
+    directives = "proxy_hide_header Content-Type; add_header Content-Type text/html always;"
+    with nginx(running.endpoints, tmp_path, directives=directives) as gateway:
+        options = WatchOptions("watched", [], [gateway], None, None, PATIENCE_S, 1, False, False)
         with closing(FailoverClient(options)) as client, pytest.raises(Refused, match="watched"):
             client.get_json("")
 

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import fcntl
 import os
 import shlex
 import signal
 import sys
 import time
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from itertools import count
 
 import pytest
@@ -25,15 +26,12 @@ PREFIXES = (f"slow{number}:" for number in count())
 
 
 class FullPipe:
-    """A pipe on which every write blocks until `read_to_end` is called."""
+    """A pipe that accepts only `free_bytes` until `read_to_end` is called."""
 
-    def __init__(self) -> None:
+    def __init__(self, free_bytes: int) -> None:
         read_fd, self.write_fd = os.pipe()
-        os.set_blocking(self.write_fd, False)
-        with suppress(BlockingIOError):
-            while True:
-                os.write(self.write_fd, b"\n" * 4096)
-        os.set_blocking(self.write_fd, True)
+        capacity_bytes = fcntl.fcntl(self.write_fd, fcntl.F_SETPIPE_SZ, 1)  # the minimum is one page
+        os.write(self.write_fd, b"\n" * (capacity_bytes - free_bytes))
         self.reader = os.fdopen(read_fd)
 
     def read_to_end(self) -> str:
@@ -65,8 +63,8 @@ def prefix(store):
 
 
 @contextmanager
-def behind_full_pipe(user, *words, streams=("stdout", "stderr")):
-    pipe = FullPipe()
+def behind_full_pipe(user, *words, streams=("stdout", "stderr"), free_bytes=0):
+    pipe = FullPipe(free_bytes)
     with pipe.reader, user.start(*words, **dict.fromkeys(streams, pipe.write_fd)) as process:
         os.close(pipe.write_fd)
         try:
@@ -80,10 +78,12 @@ def count_spaces(store, prefix):
 
 
 def test_deletion_waits_for_its_reader_and_prints_every_name(store, user, prefix):
-    with behind_full_pipe(user, "delete", "--prefix", prefix, "--timeout", f"{TIMEOUT_S}s") as (process, pipe):
+    words = ["delete", "--prefix", prefix, "--timeout", f"{TIMEOUT_S}s"]
+    # A few names fit, so that further deletes are in flight when the pipe fills.
+    with behind_full_pipe(user, *words, free_bytes=200) as (process, pipe):
         until(lambda: count_spaces(store, prefix) < SPACE_COUNT)
         time.sleep(2 * TIMEOUT_S)
-        assert count_spaces(store, prefix) == SPACE_COUNT - DELETES_IN_FLIGHT
+        assert count_spaces(store, prefix) > SPACE_COUNT - 2 * DELETES_IN_FLIGHT
         output = pipe.read_to_end()
         assert process.wait(PATIENCE_S) == 0, output
     assert (output.count(f"deleted {prefix}"), count_spaces(store, prefix)) == (SPACE_COUNT, 0)
@@ -138,7 +138,7 @@ def test_rollback_in_groups_continues_while_its_progress_is_not_read(store, user
 def test_release_keeps_its_heartbeat_while_its_output_is_not_read(user):
     user.run("route", "start", "lift", "v1")
     with behind_full_pipe(user, "release", "lift", "v2", "--weights", "50,100", "--every", "2s") as (process, pipe):
-        until(lambda: user.json("route", "show", "lift")["version"] == "v2")
+        until(lambda: any(update["state"] != "open" for update in user.json("update", "list")))
         output = pipe.read_to_end()
         assert process.wait(PATIENCE_S) == 0, output
     assert [line.split()[0] for line in output.splitlines()] == ["50", "100", "all"]
