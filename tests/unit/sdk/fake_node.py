@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import json
 import re
+from contextlib import suppress
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -80,6 +82,10 @@ class FakeNode:
             return False
         if self.number in cluster.mute:
             return True
+        for call in [call for call in asked if call[1] == "postTx"][: cluster.writes_to_hold]:
+            cluster.writes_to_hold -= 1
+            cluster.held_writes.append(partial(self._apply_late, ws, *call))
+            asked.remove(call)
         answers = [(number, *cluster.run(op, args)) for number, op, args in asked]
         writes = any(op == "putData" for _, op, _ in asked)
         if (changing and cluster.drop_after) or (writes and cluster.drop_writes):
@@ -88,6 +94,11 @@ class FakeNode:
             return False
         await ws.send_bytes(pack(answers))
         return True
+
+    async def _apply_late(self, ws: web.WebSocketResponse, number: int, op: str, args: dict[str, Any]) -> None:
+        response = number, *self.cluster.run(op, args)
+        with suppress(ConnectionError):
+            await ws.send_bytes(pack([response]))
 
     async def _unknown_route(self, request: web.Request) -> web.Response:
         refusal = Refuse("not_found", f"there is no route {request.path}")
