@@ -10,6 +10,12 @@ outdates nothing. An overwrite that involves such an object only causes a warnin
 The `default` of a load may be a constant too, so it counts as loaded only once the program has modified it. A program
 may use such an object again after a conflict, so it is never outdated for a caller that has loaded the latest version.
 
+A thread other than the main one may belong to a pool and serve many requests, so it does not identify a caller. Its
+save of a loaded object that is no longer the latest therefore causes a warning.
+
+A *late save* is one that had an unknown outcome, and turned out to be committed. An object that was loaded after such a
+save began, but without its changes, is refused until its caller has been told so and has loaded again.
+
 Dicts and lists cannot be referenced weakly, and the ID of a freed object is reused, so the objects are kept alive. A
 periodic sweep releases those that the program no longer references, and the oldest ones beyond the limits. The table is
 shared by all handles, so that the limits hold for the process. It needs no lock, because dict operations are atomic.
@@ -36,9 +42,18 @@ ENTRY_BYTES: Final = 256  # added to the size of each object
 _SHARED_TYPES: Final = frozenset({type(None), bool, int, float, str, bytes, tuple, frozenset})
 
 Caller: TypeAlias = "weakref.ref[Any]"  # a task or a thread; unlike an ID, the reference is never reused
-# The object, its handle, its event number (None unless a load returned it), its size, its version number, and a record
-# if it is a default.
-_Entry: TypeAlias = "tuple[object, HandleHistory, int | None, int, int, _Default | None]"
+# The object, its handle, its event number (None unless a load returned it), its size, its version number, a record if
+# it is a default, and one if it was loaded while a save had an unknown outcome.
+_Entry: TypeAlias = "tuple[object, HandleHistory, int | None, int, int, _Default | None, UncertainLoad | None]"
+
+
+@dataclass(slots=True)
+class UncertainLoad:
+    """Describes a load that happened while saves had an unknown outcome. Such saves are numbered from 0."""
+
+    lvc: int
+    earlier_save_count: int
+    was_refused: bool = False  # whether saving the loaded object has raised Conflict
 
 
 @dataclass(slots=True)
@@ -61,6 +76,11 @@ def current_caller() -> Caller:
     loop = asyncio._get_running_loop()
     task = None if loop is None else asyncio.current_task(loop)
     return weakref.ref(task or threading.current_thread())
+
+
+def _may_be_pooled(caller: Caller) -> bool:
+    task_or_thread = caller()
+    return isinstance(task_or_thread, threading.Thread) and task_or_thread is not threading.main_thread()
 
 
 def _unused_reference_count() -> int:
@@ -115,6 +135,8 @@ class HandleHistory:
         "_informed_callers",
         "_last_caller",
         "_last_event_by_others",
+        "_last_uncertain_load",
+        "_late_save",
         "_latest_id",
         "_version_number",
     )
@@ -126,8 +148,20 @@ class HandleHistory:
         self._version_number = 0  # counts all saves, and the loads of a newer version
         self._latest_id = 0  # that of the object which was last loaded or saved; the table may have released it
         self._informed_callers = weakref.WeakSet[object]()  # those that have loaded or saved the latest version
+        self._late_save: tuple[int, int] | None = None  # the number of the last one, and the LVC that it created
+        self._last_uncertain_load: UncertainLoad | None = None
 
-    def record_load(self, value: object, size_bytes: int, caller: Caller, *, is_newer: bool, is_default: bool) -> None:
+    def record_load(
+        self,
+        value: object,
+        size_bytes: int,
+        caller: Caller,
+        *,
+        is_newer: bool,
+        is_default: bool,
+        uncertain_load: UncertainLoad | None = None,
+    ) -> None:
+        self._last_uncertain_load = uncertain_load
         if is_newer:
             self._record_event(caller)
             self._record_version()
@@ -135,7 +169,9 @@ class HandleHistory:
         if is_default and type(value) not in _SHARED_TYPES:
             _, known_default = self._origin_of(value)
             default = known_default or _Default(_digest(value))
-        self._remember(value, size_bytes, caller, self._event_number, default)
+            if self.is_latest(value):  # the program passed the object that it has been saving, which misses nothing
+                uncertain_load = self._uncertain_load_of(value)
+        self._remember(value, size_bytes, caller, self._event_number, default, uncertain_load)
 
     def detect_modified_default(self, value: object) -> None:
         """Must be called when a save encodes `value`."""
@@ -150,7 +186,44 @@ class HandleHistory:
             self._record_event(caller)
         self._record_version()
         event_number = self._event_number if is_loaded or default is not None else None
-        self._remember(value, size_bytes, caller, event_number, default)
+        self._remember(value, size_bytes, caller, event_number, default, self._uncertain_load_of(value))
+
+    def record_late_save(self, save_number: int, lvc: int) -> None:
+        self._late_save = save_number, lvc
+
+    def lacks_late_save(self, value: object) -> bool:
+        """Returns whether `value` was loaded after the late save began, but before it was committed."""
+        return self._late_save is not None and self._missed_late_save(self._uncertain_load_of(value))
+
+    def refuse_if_lacks_late_save(self, value: object, caller: Caller, handle_lvc: int) -> bool:
+        """Returns whether saving `value` must raise Conflict because of a late save, and records that it does."""
+        if self._late_save is None:
+            return False
+        load = self._uncertain_load_of(value)
+        if load is None or not self._missed_late_save(load):
+            return False
+        if load.was_refused and handle_lvc > load.lvc and caller() in self._informed_callers:
+            load.earlier_save_count = 0  # as after any Conflict, the program may have merged a newer state into it
+            return False
+        load.was_refused = True
+        self._informed_callers.discard(caller())
+        return True
+
+    def may_lack_late_save(self, value: object) -> bool:
+        """Returns whether `value` is of unknown origin, and may be a copy of a load that missed the late save."""
+        event_number, _ = self._origin_of(value)
+        is_unknown = event_number is None and not self.is_latest(value)
+        return is_unknown and self._missed_late_save(self._last_uncertain_load)
+
+    def _missed_late_save(self, load: UncertainLoad | None) -> bool:
+        if load is None or self._late_save is None:
+            return False
+        save_number, lvc = self._late_save
+        return save_number < load.earlier_save_count and load.lvc < lvc
+
+    def _uncertain_load_of(self, value: object) -> UncertainLoad | None:
+        entry = recent_objects.entries.get(id(value))
+        return entry[6] if entry is not None and entry[1] is self else None
 
     def is_outdated(self, value: object, caller: Caller) -> bool:
         """Returns whether saving `value` would certainly discard what another caller has saved or loaded since."""
@@ -166,9 +239,11 @@ class HandleHistory:
         return entry is not None and entry[1] is self and entry[4] == self._version_number
 
     def may_overwrite(self, value: object, caller: Caller) -> bool:
-        """Returns whether the latest version is that of another caller, and `value` is not known to be based on it."""
-        is_latest = self.is_latest(value) or id(value) == self._latest_id
-        return self._version_number > 0 and not is_latest and caller() not in self._informed_callers
+        """Returns whether the latest version may be another caller's, and `value` is not known to be based on it."""
+        if self._version_number == 0 or self.is_latest(value) or id(value) == self._latest_id:
+            return False
+        event_number, _ = self._origin_of(value)
+        return caller() not in self._informed_callers or (event_number is not None and _may_be_pooled(caller))
 
     def forget_id(self, object_id: int) -> None:
         """Must be called before an object is freed, because an unrelated one may then get its ID."""
@@ -197,7 +272,13 @@ class HandleHistory:
         self._informed_callers.clear()
 
     def _remember(
-        self, value: object, size_bytes: int, caller: Caller, event_number: int | None, default: _Default | None
+        self,
+        value: object,
+        size_bytes: int,
+        caller: Caller,
+        event_number: int | None,
+        default: _Default | None,
+        uncertain_load: UncertainLoad | None,
     ) -> None:
         if (task_or_thread := caller()) is not None:
             self._informed_callers.add(task_or_thread)
@@ -210,6 +291,6 @@ class HandleHistory:
         table.entries.pop(key, None)
         if table.bytes_until_sweep < 0:
             table.sweep()
-        table.entries[key] = value, self, event_number, size_bytes, self._version_number, default
+        table.entries[key] = value, self, event_number, size_bytes, self._version_number, default, uncertain_load
         table.newest_key = key
         table.bytes_until_sweep -= size_bytes + ENTRY_BYTES

@@ -132,7 +132,7 @@ class Table:
 
     async def cancel_save(self, state: Any, *, load_waits_s: float = 0) -> None:
         """By default, the save stays in flight for longer than a load waits."""
-        self._monkeypatch.setattr("lastgood.loaded_states.CANCELLED_WRITE_WAIT_S", load_waits_s, raising=False)
+        self._monkeypatch.setattr("lastgood.loaded_states.CANCELLED_WRITE_WAIT_S", load_waits_s)
         self._cluster.writes_to_hold = 1
         save = asyncio.ensure_future(self.room.save(state))
         while self._cluster.writes_to_hold and not save.done():
@@ -240,7 +240,7 @@ async def load_waits_for_a_save_whose_connection_broke(table: Table) -> None:
 
 
 async def save_is_cancelled_before_it_is_sent(table: Table) -> None:
-    table._monkeypatch.setattr("lastgood.loaded_states.CANCELLED_WRITE_WAIT_S", 600, raising=False)
+    table._monkeypatch.setattr("lastgood.loaded_states.CANCELLED_WRITE_WAIT_S", 600)
     save = asyncio.ensure_future(table.save({"orders": ["ann"]}))
     await asyncio.sleep(0)
     save.cancel()
@@ -310,7 +310,11 @@ CANCELLATION_PROGRAMS = {
     "autosave, and a reader misses the save": (partial(autosave, reader="misses"), SAVED, ["ann", "bob"]),
     "autosave, and a reader waits": (partial(autosave, reader="waits"), SAVED, ["ann", "bob"]),
     "autosave of a copy": (partial(autosave, snapshot=dict), SAVED, ["ann", "bob"]),
-    "autosave of a copy, and a reader misses": (partial(autosave, reader="misses", snapshot=dict), SAVED, ["ann", "bob"]),
+    "autosave of a copy, and a reader misses": (
+        partial(autosave, reader="misses", snapshot=dict),
+        SAVED,
+        ["ann", "bob"],
+    ),
     "autosave of a copy, and a reader waits": (partial(autosave, reader="waits", snapshot=dict), SAVED, ["ann", "bob"]),
     "autosave while a load waits": (autosave_while_a_load_waits, SAVED, ["ann", "bob"]),
     "autosave after a refused request": (autosave_after_a_refused_request, SAVED, ["ann", "bob"]),
