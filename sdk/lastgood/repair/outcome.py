@@ -28,6 +28,8 @@ class Leave(Exception):
     ['under review']
     """
 
+    __reduce__ = LastgoodError.__reduce__
+
 
 class RepairFailed(LastgoodError):
     """A repair stopped because its script failed or another run is in progress. Completed repairs are kept; run it

@@ -19,8 +19,7 @@ def exception_classes() -> list[type[BaseException]]:
         with suppress(ImportError):  # the module adapts an optional library
             members = inspect.getmembers(importlib.import_module(module.name), inspect.isclass)
             classes |= {cls for _, cls in members if issubclass(cls, BaseException) and cls.__module__ == module.name}
-    # A repair turns the subclasses of Leave into entries of its result, so they never reach the program.
-    return sorted((cls for cls in classes if lastgood.Leave not in cls.__mro__[1:]), key=repr)
+    return sorted(classes, key=repr)
 
 
 def assert_survives_pickling(error: BaseException) -> None:
@@ -35,7 +34,8 @@ def test_exception_survives_pickling(cls: type[BaseException]) -> None:
     keywords = {parameter.name: {"value": 7} for parameter in parameters if parameter.kind is parameter.KEYWORD_ONLY}
     if "code" in keywords:
         keywords["code"] = "conflict"
-    assert_survives_pickling(cls("detail", **keywords))
+    arguments = ["detail"] if len(parameters) > 1 else []
+    assert_survives_pickling(cls(*arguments, **keywords))
 
 
 async def test_error_of_a_failed_guard_survives_pickling(room: lastgood.Space) -> None:
