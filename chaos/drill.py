@@ -74,6 +74,7 @@ class FaultDrill:
         self.timeline = timeline or FaultTimeline()
         self.check_history = check_history  # pauses the clients and checks their operations since the last call
         self.allowed_exits: set[str] = set()
+        self.corrupted_nodes: set[str] = set()  # only these may have to repair their data
         self.http_client = client
         self.seconds = seconds  # the planned duration of the faults
         self.result_directory = result
@@ -251,6 +252,10 @@ class FaultDrill:
         await asyncio.to_thread(lambda: self.fabric.shape(src, dst, listeners=listeners, **rule))
         if not rule:
             self.timeline.end("shaped", [f"{src}>{dst}"])
+
+    async def transfer_bytes_to(self, node_id: str) -> int:
+        """Returns the network's counter of the bytes that a node has received on its transfer links."""
+        return await asyncio.to_thread(self.fabric.transfer_bytes_to, node_id)
 
     # ------------------------------------------------------------------ progress
 

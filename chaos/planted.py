@@ -11,6 +11,7 @@ import sys
 from collections.abc import Iterator
 from typing import Any, Final
 
+import numpy as np
 from msgspec.structs import replace
 
 from lastgood_server import main
@@ -20,6 +21,10 @@ from lastgood_server.chaos.sim.cluster.patches import Patches
 from lastgood_server.cluster.consensus.replica import PeerStatus
 from lastgood_server.cluster.storage.disk_space import DiskMonitor
 from lastgood_server.cluster.transfer.fetcher import Fetcher
+from lastgood_server.cluster.transfer.manifest import Manifest
+from lastgood_server.cluster.transfer.receiver import Receiver
+from lastgood_server.cluster.transfer.slot_pool import SlotPool
+from lastgood_server.cluster.transfer.store import TransferStore
 from lastgood_server.node.apply.applier import Applier
 from lastgood_server.node.archive import records, runs
 from lastgood_server.node.archive.run import is_same_state
@@ -66,6 +71,37 @@ def wrong_page(patches: Patches) -> None:
         heap.digests[slot] = list(page_digest(page))
 
     patches.set(Fetcher, "_finish", finish_and_corrupt)
+
+
+def transfer_restarts(patches: Patches) -> None:
+    """After each interruption, a snapshot transfer requests all pages again, and does not report them as resent."""
+    got_manifest = Receiver.got_manifest
+    plan = TransferStore._plan
+
+    def begin_new_round(self: Receiver, manifest: Manifest) -> None:
+        if self.manifest is not None and self.needs_link:
+            self.manifest = None
+            self.resumes += 1
+        got_manifest(self, manifest)
+
+    def plan_all_pages(self: TransferStore, wanted_digests: dict[int, np.ndarray]) -> Any:
+        for pool in self._pools.values():
+            pool.verified[:] = False
+        return plan(self, wanted_digests)
+
+    patches.set(Receiver, "got_manifest", begin_new_round)
+    patches.set(TransferStore, "_plan", plan_all_pages)
+
+
+def transfer_skips_pages(patches: Patches) -> None:
+    """A snapshot transfer marks the last page of each response as verified without writing it."""
+    write = SlotPool.write
+
+    def skip_last_page(self: SlotPool, ordinals: np.ndarray, pages: memoryview) -> None:
+        write(self, ordinals[:-1], pages[: -self.heap.page_size])
+        self._mark_verified(ordinals[-1:])
+
+    patches.set(SlotPool, "write", skip_last_page)
 
 
 def half_a_trade(patches: Patches) -> None:
@@ -139,6 +175,8 @@ def recovery_drops_changes(patches: Patches) -> None:
 PLANTS: Final = {name: plant.apply for name, plant in plants.PLANTS.items()} | {
     "state-differs": state_differs,
     "wrong-page": wrong_page,
+    "transfer-restarts": transfer_restarts,
+    "transfer-skips-pages": transfer_skips_pages,
     "half-a-trade": half_a_trade,
     "closed-room-fails-backup": closed_room_fails_backup,
     "lost-pieces": lost_pieces,

@@ -33,6 +33,7 @@ from lastgood_server.chaos.timeline import FaultTimeline
 from lastgood_server.chaos.verdict.findings import Finding
 from lastgood_server.chaos.verdict.history import append_to_file
 from lastgood_server.chaos.verdict.judge import HistoryPiece, Judge
+from lastgood_server.chaos.verdict.repairs import check_repairs
 from lastgood_server.tools.cli.output import format_count
 from lastgood_server.tools.local import NODE_COMMAND, LocalCluster, LocalClusterError
 
@@ -96,6 +97,7 @@ class _RunContext:
     out: Callable[[str], None]  # prints a line
     plant: str | None  # the name of a bug from planted.py
     allowed_exits: set[str] = field(default_factory=set)  # nodes that an interrupted scenario had stopped
+    corrupted_nodes: set[str] = field(default_factory=set)  # nodes whose data a fault has corrupted
 
 
 def run_scenario(
@@ -151,6 +153,7 @@ def run_scenario(
                 if machines is not None:
                     machines.end_live_faults()
                 cluster.stop(grace_s=5.0)
+                _check_logs_for_repairs(context)
                 if machines is not None and not report.holds:
                     _save_disks(cluster, machines)
     except (LocalClusterError, FabricError, NamespaceError, ShimError, NobodyLeads, RuntimeError) as error:
@@ -215,13 +218,16 @@ async def _run_with_workload(context: _RunContext) -> None:
             faults_began_at = time.monotonic()
             await scenario.run(drill)
             faults_ended_at = time.monotonic()
-            await _recover(drill, report)
+            has_recovered = await _recover(drill, report)
             await asyncio.sleep(COOL_DOWN_S)
         finally:
             workload.stop()
             await workload_task
             sampler_task.cancel()
             append_to_file(context.history_path, workload.history.ops, origin=timeline.started)
+        if not has_recovered:  # Each further check would only wait for its own timeout.
+            _add_findings(drill, report)
+            return
         saved_op_count = len(workload.history.ops)
         with suppress(LocalClusterError):  # a node that is not ready is reported below, when it fails to respond
             await asyncio.to_thread(cluster.wait_ready, timeout_s=RECOVERY_S_MAX)
@@ -229,6 +235,7 @@ async def _run_with_workload(context: _RunContext) -> None:
         append_to_file(context.history_path, workload.history.ops[saved_op_count:], origin=timeline.started)
         report.findings.append(_responsiveness_finding(unresponsive_nodes, urls))
         drill.say("clients stopped; checking the history")
+        judge.exclude_nodes(unresponsive_nodes)
         await judge.check_piece(workload.history.ops)
         _add_workload_summary(scenario, drill, report, judge)
         if scenario.gap_s_max is not None:
@@ -273,6 +280,7 @@ def _create_drill(context: _RunContext, workload: Workload, client: SingleAttemp
         missing=report.missing,
         result=report.result,
     )
+    context.corrupted_nodes = drill.corrupted_nodes
     drill.say(f"{context.scenario.name}: {context.scenario.description}; seed {report.seed}, {len(client.urls)} nodes")
     return drill
 
@@ -290,6 +298,7 @@ async def _check_window(context: _RunContext, drill: FaultDrill, judge: Judge) -
     unresponsive_nodes = await workload.read_everywhere(within_s=RECOVERY_S_MAX)
     ops = workload.history.take()
     append_to_file(context.history_path, ops, origin=context.timeline.started)
+    judge.exclude_nodes(unresponsive_nodes)
     piece = await judge.check_piece(ops)
     if unresponsive_nodes:
         piece.failures.append(_responsiveness_finding(unresponsive_nodes, drill.ids))
@@ -312,8 +321,8 @@ def _responsiveness_finding(unresponsive_nodes: list[str], all_nodes: Collection
     return Finding("every node comes back", not unresponsive_nodes, detail)
 
 
-async def _recover(drill: FaultDrill, report: Report) -> None:
-    """Ends the faults and measures how long it takes until writes are acknowledged again."""
+async def _recover(drill: FaultDrill, report: Report) -> bool:
+    """Ends the faults and measures how long it takes until writes are acknowledged again. Returns whether they are."""
     healed_at = time.monotonic()
     await drill.end_all_faults()
     wait_s = await drill.next_write()
@@ -326,6 +335,7 @@ async def _recover(drill: FaultDrill, report: Report) -> None:
     )
     if wait_s is not None:
         await drill.workload.wait_for_each_kind(within_s=RECOVERY_S_MAX)
+    return wait_s is not None
 
 
 def _add_workload_summary(scenario: Scenario, drill: FaultDrill, report: Report, judge: Judge) -> None:
@@ -380,6 +390,15 @@ def _check_exits_and_save_logs(context: _RunContext) -> None:
         for log_path in cluster.folder.glob("*/node.log"):  # includes the nodes that were replaced
             with suppress(OSError):
                 shutil.copyfile(log_path, result_directory / f"{log_path.parent.name}.log")
+
+
+def _check_logs_for_repairs(context: _RunContext) -> None:
+    logs_by_node = {
+        log_path.parent.name: log_path.read_text(encoding="utf-8", errors="replace")
+        for log_path in context.cluster.folder.glob("*/node.log")  # includes the nodes that were replaced
+        if log_path.parent.name not in context.corrupted_nodes
+    }
+    context.report.findings.append(check_repairs(logs_by_node))
 
 
 def _save_disks(cluster: LocalCluster, machines: Machines) -> None:

@@ -142,6 +142,7 @@ async def corrupt_heap(drill: FaultDrill, victims: list[str]) -> Undo:
         if heaps:
             heap = drill.rng.choice(heaps)
             description = flip(drill.rng, heap, heap, heap)  # `flip` ignores its last two arguments
+            drill.corrupted_nodes.add(victim)
             drill.say(f"corrupting {victim}: {heap.name}, {description}")
             drill.timeline.begin("rot", [victim])
             drill.timeline.end("rot", [victim])

@@ -11,6 +11,7 @@ Device names therefore need not be unique, and the kernel removes the devices wh
 
 from __future__ import annotations
 
+import json
 import time
 from collections.abc import Iterable, Sequence
 from typing import Final
@@ -23,6 +24,7 @@ from lastgood_server.tools.localfiles import LocalNode
 BRIDGE: Final = "br0"
 CLIENT_ADDRESS: Final = "10.99.0.1"
 RESET_S: Final = 0.15  # longer than a heartbeat, so that every connection carries a packet that is answered with RST
+PACKET_HEADER_BYTES: Final = 52  # the IP and TCP headers, with the timestamp option
 RULES: Final = """
 table bridge chaos {
   set cut { type ifname . ifname; }
@@ -49,6 +51,8 @@ class NamespaceFabric(BaseFabric):
         self._switch: NetworkProcess | None = None
         self._cut_links: set[tuple[str, str]] = set()
         self._shaping_rules: dict[tuple[str, str], dict[str, float]] = {}
+        self._transfer_ports: dict[str, str] = {}
+        self._nodes_with_counter: set[str] = set()
 
     # ------------------------------------------------------------------ set-up
 
@@ -63,6 +67,7 @@ class NamespaceFabric(BaseFabric):
         return ["nsenter", f"--net={NETNS / node_id}", *command]
 
     def peers_of(self, node_id: str, nodes: Sequence[LocalNode]) -> list[Peer]:
+        self._transfer_ports = {node.id: node.bulk.rpartition(":")[2] for node in nodes}
         return [Peer(node.id, node.raft, node.bulk, node.http) for node in nodes]
 
     def start(self) -> None:
@@ -187,6 +192,29 @@ class NamespaceFabric(BaseFabric):
         """Returns how many frames the switch has handled (`frames`) and dropped (`lost`) since it started."""
         return self._switch.request({}) if self._switch is not None else {"frames": 0, "lost": 0}
 
+    def transfer_bytes_to(self, node_id: str) -> int:
+        if node_id not in self._nodes_with_counter:
+            self._add_transfer_counter(node_id)
+        listing = self._sh(
+            *self.command_of(node_id, ["nft", "--json", "list", "counter", "ip", "transfers", "received"])
+        )
+        counter = json.loads(listing)["nftables"][-1]["counter"]
+        return int(counter["bytes"] - PACKET_HEADER_BYTES * counter["packets"])
+
+    def _add_transfer_counter(self, node_id: str) -> None:
+        """Counts in the node's own namespace, which packets reach through both the bridge and the switch."""
+        matches = "".join(
+            f"  ip saddr {self.host_of(sender)} tcp sport {port} counter name received\n"
+            for sender, port in self._transfer_ports.items()
+            if sender != node_id
+        )
+        rules = (
+            "table ip transfers {\n counter received {}\n chain count {\n"
+            f"  type filter hook input priority 0; policy accept;\n{matches} }}\n}}\n"
+        )
+        self._sh(*self.command_of(node_id, ["nft", "-f", "-"]), stdin=rules)
+        self._nodes_with_counter.add(node_id)
+
     # ------------------------------------------------------------------ helpers
 
     def _source_option(self, node_id: str) -> list[str]:
@@ -200,8 +228,8 @@ class NamespaceFabric(BaseFabric):
             self._switch.request({"rules": rules})
 
     @staticmethod
-    def _sh(*command: str, stdin: str | None = None) -> None:
+    def _sh(*command: str, stdin: str | None = None) -> str:
         try:
-            sh(*command, stdin=stdin)
+            return sh(*command, stdin=stdin)
         except NamespaceError as error:
             raise FabricError(str(error)) from error

@@ -124,6 +124,13 @@ class BaseFabric(ABC):
     def reset(self, first: str, second: str) -> None:
         """Resets every connection between the two, in both directions."""
 
+    @abstractmethod
+    def transfer_bytes_to(self, node_id: str) -> int:
+        """Returns a counter of the bytes that the transfer links have delivered to a node.
+
+        The network counts them, so they do not depend on what any node reports. Use the difference of two calls.
+        """
+
     # ------------------------------------------------------------------ partition topologies
 
     def pairs(self) -> list[tuple[str, str]]:

@@ -169,6 +169,9 @@ class Fabric(BaseFabric):
         """Returns the number of bytes delivered from `src` to `dst` on this listener since the start."""
         return self._flow_stats(src, dst, listener).sent_bytes
 
+    def transfer_bytes_to(self, node_id: str) -> int:
+        return sum(self.sent(sender, node_id, "bulk") for sender in self.nodes if sender != node_id)
+
     def tripped(self, src: str, dst: str, listener: str) -> int:
         """Returns how often `cut_after` has cut this flow."""
         return self._flow_stats(src, dst, listener).triggered_cuts

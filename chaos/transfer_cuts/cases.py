@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from lastgood_server.chaos.transfer_cuts.lag import LaggingFollower, describe_progress, resent_bytes_max
+from lastgood_server.chaos.transfer_cuts.traffic import TransferTraffic
 from lastgood_server.chaos.verdict.findings import Finding
 
 CUT_S: Final = 2.0  # longer than the timeout after which a receiver reconnects
@@ -40,7 +41,7 @@ class CaseOutcome:
 
     case: InterruptionCase
     transfer: dict[str, Any]  # the receiver's final entry in `GET /v1/transfers`
-    wire_bytes: int  # all bytes sent to the receiver on the transfer links, as counted by the proxies
+    traffic: TransferTraffic
     # The time from the end of the fault to the next byte. A kill of the receiver ends when its new process responds,
     # and a kill of the sender ends immediately.
     first_byte_s: float | None
@@ -51,6 +52,10 @@ class CaseOutcome:
     @property
     def total_bytes(self) -> int:
         return int(self.transfer["total_bytes"])
+
+    @property
+    def wire_bytes(self) -> int:
+        return self.traffic.wire_bytes
 
     @property
     def resent_bytes(self) -> int:
@@ -73,8 +78,11 @@ class CaseOutcome:
             ),
             Finding("the cut was felt", self.transfer["resumes"] > 0, f"{self.transfer['resumes']} resumes"),
             Finding(
-                "little is sent twice", self.resent_bytes <= self.resent_bytes_limit, f"{self.resent_bytes:,} bytes"
+                "little is sent twice",
+                self.resent_bytes <= self.resent_bytes_limit,
+                f"at most {self.resent_bytes:,} bytes",
             ),
+            self.traffic.check(self.resent_bytes_limit),
             Finding("it goes on soon", 0 < first_byte_s <= RESUME_S_MAX, f"first byte after {first_byte_s:.2f} s"),
             Finding(
                 "the rate comes back",
@@ -89,19 +97,21 @@ async def run_case(case: InterruptionCase, follower: LaggingFollower, missed_byt
 
     Raises TransferTimeout. The links are restored even if the case fails.
     """
+    workload = follower.drill.workload
+    writes_before = workload.acknowledged_writes
     try:
         await follower.fall_behind(missed_bytes, rate=rate)
         await case.run(follower)
         transfer = await follower.wait_for_transfer_end()
         follower.drill.say(
             f"the transfer is {transfer['state']}: {describe_progress(transfer)}, "
-            f"{transfer['resent_bytes']:,} of them twice"
+            f"at most {transfer['resent_bytes']:,} of them twice"
         )
         wire_bytes = await follower.wire_bytes()
         return CaseOutcome(
             case,
             transfer,
-            wire_bytes,
+            TransferTraffic(wire_bytes, missed_bytes, workload.acknowledged_writes - writes_before),
             follower.first_byte_s(),
             follower.rate(),
             follower.rate_before(),

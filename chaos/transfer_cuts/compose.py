@@ -25,8 +25,12 @@ from typing import Any, Final
 
 from lastgood_server.chaos.clients.http_client import SingleAttemptClient
 from lastgood_server.chaos.clients.workload import Workload, WorkloadShape
+from lastgood_server.chaos.machines.netns import PACKET_HEADER_BYTES
 from lastgood_server.chaos.transfer_cuts.lag import MIB, resent_bytes_max
+from lastgood_server.chaos.transfer_cuts.traffic import TransferTraffic
 from lastgood_server.chaos.verdict.findings import Finding
+from lastgood_server.chaos.verdict.repairs import check_repairs
+from lastgood_server.chaos.verdict.replicas import ComparisonFailed, ReplicaComparer
 from lastgood_server.chaos.verdict.titles import title_of
 from lastgood_server.tools.local_secrets import Secrets
 
@@ -39,7 +43,6 @@ CREDENTIAL_FILES: Final = ("ca.pem", "admin.token")
 TRANSFER_PORT: Final = "7821"
 CHAIN: Final = "DOCKER-USER"
 DESTINATION_COLUMN: Final = 8  # in the output of `iptables -nvxL`
-PACKET_HEADER_BYTES: Final = 52  # the IP and TCP headers, with the timestamp option
 CHUNK_BYTES: Final = 256 * 1024
 WRITE_ATTEMPTS_MAX: Final = 20
 LINK_BYTES_PER_S: Final = 6 * MIB  # as configured in deploy/compose/partition.yml
@@ -167,6 +170,11 @@ def _ip_address(node: str) -> str:
     return _run_for_output("docker", "inspect", "-f", template, _container_id(node))
 
 
+def _read_log(node: str) -> str:
+    command = ["docker", "logs", _container_id(node)]
+    return subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=True).stdout
+
+
 async def _wait_until_ready(client: SingleAttemptClient, nodes: Sequence[str]) -> None:
     deadline = time.monotonic() + TIMEOUT_S
     for node in nodes:
@@ -201,7 +209,8 @@ async def run_experiment(seconds: float, trust: Secrets) -> list[Finding]:
         others = [node for node in NODE_URLS if node != victim]
         print(f"{victim} is stopped until the log that it needs is gone", flush=True)
         _run_for_output("docker", "stop", _container_id(victim))
-        await _write_random_data(client, others, int(LINK_BYTES_PER_S * half_s))
+        missed_bytes = int(LINK_BYTES_PER_S * half_s)
+        await _write_random_data(client, others, missed_bytes)
         workload = Workload(client, seed=1, shape=WorkloadShape(clients=6, think_s=0.05))
         await workload.prepare()
         workload_task = asyncio.create_task(workload.run())
@@ -209,11 +218,24 @@ async def run_experiment(seconds: float, trust: Secrets) -> list[Finding]:
         firewall = TransferFirewall([_ip_address(node) for node in others], _ip_address(victim))
         try:
             firewall.start_counting()
-            return await _interrupt_transfer(client, workload, firewall, victim, min(half_s, CUT_S_MAX))
+            cut_s = min(half_s, CUT_S_MAX)
+            findings = await _interrupt_transfer(client, workload, firewall, victim, cut_s, missed_bytes)
         finally:
             firewall.clear()
             workload.stop()
             await workload_task
+        findings.append(await _compare_replicas(client))
+        findings.append(check_repairs({node: _read_log(node) for node in NODE_URLS}))
+        return findings
+
+
+async def _compare_replicas(client: SingleAttemptClient) -> Finding:
+    """Reads the transferred space on every node, which also makes the receiver verify each of its pages."""
+    try:
+        size_bytes = await ReplicaComparer(client, TIMEOUT_S).compare("fill")
+    except ComparisonFailed as error:
+        return Finding("nodes are equal", False, str(error))
+    return Finding("nodes are equal", True, f"{size_bytes:,} bytes")
 
 
 async def _wait_for_progress(
@@ -236,7 +258,12 @@ async def _wait_for_progress(
 
 
 async def _interrupt_transfer(
-    client: SingleAttemptClient, workload: Workload, firewall: TransferFirewall, victim: str, cut_s: float
+    client: SingleAttemptClient,
+    workload: Workload,
+    firewall: TransferFirewall,
+    victim: str,
+    cut_s: float,
+    missed_bytes: int,
 ) -> list[Finding]:
     """Cuts the victim's transfer halfway for `cut_s`, and checks that it resumes afterwards."""
     await _wait_for_progress(client, victim, fraction=0.5)
@@ -257,12 +284,15 @@ async def _interrupt_transfer(
     first_byte_s = time.monotonic() - healed_at
     transfer = await _wait_for_progress(client, victim, fraction=1)
     resent_bytes = transfer["resent_bytes"]
+    resent_bytes_limit = resent_bytes_max(transfer, cuts=1)
+    wire_bytes = await asyncio.to_thread(firewall.passed_bytes)
     has_resumed = transfer["id"] == stalled_transfer["id"] and transfer["resumes"] > 0
     return [
         Finding("the partition blocks all data", bytes_during_cut == 0, f"{bytes_during_cut:,} bytes"),
         Finding("the other nodes accept writes", writes_during_cut > 0, f"{writes_during_cut} writes meanwhile"),
         Finding("it goes on soon", first_byte_s <= RESUME_S_MAX, f"first byte after {first_byte_s:.1f} s"),
-        Finding("little is sent twice", resent_bytes <= resent_bytes_max(transfer, cuts=1), f"{resent_bytes:,} bytes"),
+        Finding("little is sent twice", resent_bytes <= resent_bytes_limit, f"at most {resent_bytes:,} bytes"),
+        TransferTraffic(wire_bytes, missed_bytes, workload.acknowledged_writes).check(resent_bytes_limit),
         Finding("it is the same transfer", has_resumed, f"{transfer['resumes']} resumes"),
     ]
 

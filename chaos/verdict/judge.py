@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import Counter, defaultdict
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final
@@ -44,10 +44,11 @@ async def retry_transient_errors(attempt: Callable[[], Awaitable[AttemptResult]]
         await asyncio.sleep(0.1)
 
 
-async def read_undo_log(client: SingleAttemptClient, space: str, from_seq: int) -> tuple[list[dict[str, Any]], bool]:
+async def read_undo_log(
+    client: SingleAttemptClient, node: str, space: str, from_seq: int
+) -> tuple[list[dict[str, Any]], bool]:
     """Returns the undo records of a space from `from_seq` on, oldest first, and whether they are complete."""
     records: list[dict[str, Any]] = []
-    node = next(iter(client.urls))
     next_seq = from_seq
     path = f"/v1/spaces/{space}/wal"
     while True:
@@ -100,6 +101,7 @@ class Judge:
     def __init__(self, client: SingleAttemptClient, spaces: Iterable[SpaceView]) -> None:
         self._client = client
         self._nodes = list(client.urls)
+        self._responsive_nodes = self._nodes
         self._views = list(spaces)
         self._spaces = {
             space.name: _SpaceProgress(
@@ -113,6 +115,15 @@ class Judge:
         self.refusals: Counter[str] = Counter()
         self.retried_ops = 0
         self.checked_writes = 0
+
+    def exclude_nodes(self, unresponsive_nodes: Collection[str]) -> None:
+        """Sets the nodes that are not asked for undo records, because the request for each space would time out."""
+        self._responsive_nodes = [node for node in self._nodes if node not in unresponsive_nodes]
+
+    async def _read_undo_log(self, space: str, from_seq: int) -> tuple[list[dict[str, Any]], bool]:
+        if not self._responsive_nodes:
+            return [], False
+        return await read_undo_log(self._client, self._responsive_nodes[0], space, from_seq)
 
     async def check_piece(self, ops: Sequence[Op]) -> HistoryPiece:
         """Checks the operations since the previous piece. The cluster must be healthy, and the clients idle."""
@@ -129,7 +140,7 @@ class Judge:
         for name, space in self._spaces.items():
             if name in self._failed_spaces:
                 continue
-            records, is_log_complete = await read_undo_log(self._client, name, space.next_seq)
+            records, is_log_complete = await self._read_undo_log(name, space.next_seq)
             failures = await asyncio.to_thread(
                 self._check_space, space, by_space[name], records, is_log_complete, piece
             )
@@ -258,7 +269,7 @@ class Judge:
     async def _recheck_durability(self) -> Finding | None:
         """Checks that the log still has the records that earlier pieces saw, as far back as it reaches."""
         for name, space in self._spaces.items():
-            records, _ = await read_undo_log(self._client, name, 0)
+            records, _ = await self._read_undo_log(name, 0)
             current_lvcs = {record["tx_id"]: record["lvc"] for record in records if record.get("tx_id")}
             oldest_lvc = min(current_lvcs.values(), default=0)
             for tx_id, lvc in space.applied_lvcs.items():

@@ -59,6 +59,12 @@ def test_power_cut_exposes_early_acknowledgements(run):
     assert {"linearizable", "acknowledged writes are there"} & set(broken), document
 
 
+@pytest.mark.slow
+def test_transfer_that_discards_its_pages_after_a_power_cut_fails_the_run(run):
+    _, _, document = run("transfer-power-cut", 1, "--plant", "leftovers-dropped")
+    assert any("crossed the network" in row["detail"] for row in document["findings"] if not row["holds"]), document
+
+
 def test_power_cut_of_all_nodes_loses_nothing(run):
     holds(*run("power-cut-all", 4))
 

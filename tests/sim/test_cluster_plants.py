@@ -14,6 +14,7 @@ from tests.tiers import slow_except
 SEEDS = range(100)
 QUICK = {
     "no-barrier": "1 durable",
+    "early-ack": "1 durable",
     "vote-forgotten": "1 one vote",
     "open-gate": "1 one log",
     "own-share": "1 durable",

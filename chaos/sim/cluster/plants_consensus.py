@@ -24,6 +24,7 @@ from lastgood_server.chaos.sim.disk import SimFile
 from lastgood_server.cluster.answer import Answer
 from lastgood_server.cluster.consensus.core import ConsensusCore
 from lastgood_server.cluster.consensus.seams import Unknown
+from lastgood_server.cluster.consensus.wire import Wire
 from lastgood_server.cluster.service.service import NodeService
 from lastgood_server.cluster.service.writing.pipeline import NOT_LEADER
 
@@ -35,6 +36,18 @@ def no_barrier(patches: Patches) -> None:
     """Votes and acknowledgements are sent before they are durable."""
     guards.send_before_durable(patches)
     guards.count_leader_before_durable(patches)
+
+
+@planted("consensus", CRASHES)
+def early_ack(patches: Patches) -> None:
+    """A follower acknowledges entries before it has synced them. Votes and the leader's own copy wait as usual."""
+    queue = Wire._queue
+
+    def queue_without_waiting(self: Wire, peer: Any, required_lsn: int, message: Any) -> None:
+        is_acknowledgement = message["type"] == "next_node_idx"
+        queue(self, peer, 0 if is_acknowledgement else required_lsn, message)
+
+    patches.set(Wire, "_queue", queue_without_waiting)
 
 
 @planted("consensus", CRASHES)

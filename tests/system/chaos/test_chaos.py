@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from lastgood_server.chaos.clients.http_client import SingleAttemptClient
 from lastgood_server.chaos.run import run_scenario
 from lastgood_server.chaos.scenarios import SCENARIOS
 from lastgood_server.tools.local import LocalCluster
@@ -81,6 +82,50 @@ def test_wrong_page_in_the_transferred_space_fails_the_run(tmp_path):
     _, broken, told = hurt("transfer-cut", 1, tmp_path, plant="wrong-page", LASTGOOD_AUDIT_INTERVAL_MS="0")
     assert broken == {"nodes are equal", "the scenario's own checks"}, told
     assert "nodes are equal: False chaos-fill:" in told
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("scenario", ["transfer-cut", "transfer-partition"])
+def test_transfer_that_restarts_after_a_cut_fails_the_run(tmp_path, scenario):
+    report, _, told = hurt(scenario, 1, tmp_path, plant="transfer-restarts")
+    assert any("crossed the network" in finding.detail for finding in report.findings if not finding.holds), told
+
+
+@pytest.mark.slow
+def test_transfer_that_skips_pages_fails_the_run_although_they_are_repaired(tmp_path):
+    _, broken, told = hurt("transfer-cut", 1, tmp_path, plant="transfer-skips-pages")
+    assert "no unexplained repairs" in broken, told
+    assert "(page.rotten)" in told
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("lost_nodes", "failed_check"), [(["n1"], "every node comes back"), (["n1", "n2", "n3"], "recovers by itself")]
+)
+def test_run_whose_nodes_do_not_start_again_fails(tmp_path, monkeypatch, lost_nodes, failed_check):
+    """The checks must not wait for a lost node once for each space, which would delay the verdict by many minutes."""
+    has_quorum = len(lost_nodes) == 1
+    monkeypatch.setattr("lastgood_server.chaos.run.RECOVERY_S_MAX", 10)
+    if not has_quorum:
+        monkeypatch.setattr("lastgood_server.chaos.drill.RECOVERY_S_MAX", 10)
+    monkeypatch.setattr("lastgood_server.chaos.verdict.judge.RETRY_TIMEOUT_S", 2)
+    undo_log_nodes = set()
+    get = SingleAttemptClient.get
+
+    def record_undo_log_reads(self, node, path, **options):
+        if path.endswith("/wal"):
+            undo_log_nodes.add(node)
+        return get(self, node, path, **options)
+
+    def prevent_restarts(line):
+        if "seed 3" in line:
+            for node_id in lost_nodes:
+                (tmp_path / "cluster" / node_id / "node.toml").write_text("not a configuration")
+
+    monkeypatch.setattr(SingleAttemptClient, "get", record_undo_log_reads)
+    _, broken, told = hurt("kill-all", 1, tmp_path, hear=prevent_restarts)
+    assert broken >= {failed_check, "nodes stay up"}, told
+    assert undo_log_nodes == ({"n2"} if has_quorum else set())
 
 
 def slow_disk():
