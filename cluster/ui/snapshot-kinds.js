@@ -34,7 +34,7 @@ function explain(snapshot, findById) {
   const { id, kind, reason } = snapshot;
   if (reason in THRESHOLD_TEXTS) return counterText(snapshot, findById) ?? THRESHOLD_TEXTS[reason];
   const cause = kind === "full" ? id === 1 && reason !== "moment" && "first snapshot" : changedPagesText(snapshot);
-  return [cause, OCCASION_TEXTS[reason]].filter(Boolean).join(", ") || "on request";
+  return [cause, OCCASION_TEXTS[reason]].filter(Boolean).join(", ") || "new baseline requested or due";
 }
 
 /** A space that has shrunk can have more dirty pages than pages. */

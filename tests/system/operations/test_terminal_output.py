@@ -97,11 +97,22 @@ def test_each_snapshot_explains_its_kind(run: Run, baseline: str, dirty_text: st
         "incremental: 1 of 100 pages",
         f"{baseline}: 5 versions since snapshot 1",
         f"{baseline}: {dirty_text}",
-        "full: on request",
+        "full: new baseline requested or due",
         "incremental: 0 of 100 pages, before a rollback",
     ]
     run("snapshot", "delete", space, "snapshot:1")
     assert listed_kinds(run, space)[1] == f"{baseline}: version threshold reached"
+
+
+@pytest.mark.slow
+def test_snapshot_that_a_long_chain_made_full_is_not_attributed_to_the_request(run: Run) -> None:
+    run("space", "create", "long-chain", "--baseline", "full")
+    for _ in range(66):  # the first snapshot, and the 65 incremental ones of the threshold
+        run("snapshot", "create", "long-chain")
+    assert listed_kinds(run, "long-chain")[-1].startswith("incremental")
+    created = run("snapshot", "create", "long-chain").text
+    assert created == "snapshot 67 of long-chain (full: new baseline requested or due)\n"
+    assert listed_kinds(run, "long-chain")[-1] == "full: new baseline requested or due"
 
 
 def test_only_snapshot_show_reads_latest_as_the_newest_and_a_label_takes_precedence(run: Run) -> None:

@@ -66,7 +66,8 @@ def _explain(snapshot: Snapshot, known: KnownSnapshots) -> str:
         parts.append("first snapshot")
     if snapshot.reason in _OCCASION_TEXTS:
         parts.append(_OCCASION_TEXTS[snapshot.reason])
-    return ", ".join(parts) or "on request"
+    # A request also yields a full snapshot if a new baseline is due, and the snapshot does not record which applied.
+    return ", ".join(parts) or "new baseline requested or due"
 
 
 def _changed_pages_text(snapshot: Snapshot) -> str:
