@@ -13,7 +13,7 @@ SNAPSHOT_TRANSFER_PURPOSES: Final = (INSTALL_PURPOSE, "save")
 
 
 def summarize_transfer(transfer: Transfer, node: str) -> str:
-    """Returns a line such as `n3 ← n2, 32.0 MiB, resumed once, 1.0 MiB resent`. `node` lists the transfer."""
+    """Returns a line such as `n3 ← n2, 32.0 MiB, resumed once, at most 1.0 MiB resent`. `node` lists the transfer."""
     parts = [_describe_ends(transfer, node)]
     if transfer.total_bytes and transfer.state != "done":
         parts.append(f"{size_text(transfer.done_bytes)} of {size_text(transfer.total_bytes)}")
@@ -22,7 +22,8 @@ def summarize_transfer(transfer: Transfer, node: str) -> str:
     if transfer.resumes:
         parts.append("resumed once" if transfer.resumes == 1 else f"resumed {transfer.resumes:,} times")
     if transfer.resent_bytes:
-        parts.append(f"{size_text(transfer.resent_bytes)} resent")
+        # The count includes data that was requested before an interruption, but never crossed the network.
+        parts.append(f"at most {size_text(transfer.resent_bytes)} resent")
     return ", ".join(parts)
 
 

@@ -3,11 +3,13 @@ import { html, useEffect } from "./html.js";
 import { get } from "./session.js";
 import { subscribe } from "./event-stream.js";
 import { useLoad } from "./store.js";
-import { formatDuration, formatSize, pluralize } from "./format.js";
+import { formatDuration, formatSize, formatTime, pluralize } from "./format.js";
+import { useSamples } from "./metrics.js";
 import { consoleUrl, otherNodes } from "./cluster.js";
 import { Loading, Moment } from "./components.js";
 
 const BADGE_CLASS_BY_STATE = { done: "good", failed: "bad", retrying: "warn" };
+const RETENTION_MS = 600_000;  // `RETENTION_S` in cluster/transfer/registry.py
 
 /** The two ends of a transfer, such as `n3 ← n2`. This and `details` match cluster/transfer/summary.py. */
 function ends({ purpose, direction, node, peer }) {
@@ -22,7 +24,7 @@ function details({ state, done_bytes: doneBytes, total_bytes: totalBytes, resume
   const size = totalBytes && state !== "done" ? `${formatSize(doneBytes)} of ${formatSize(totalBytes)}`
     : (totalBytes || doneBytes) && formatSize(totalBytes || doneBytes);
   const resumptions = resumes && `resumed ${resumes === 1 ? "once" : pluralize(resumes, "time")}`;
-  return [size, resumptions, resentBytes && `${formatSize(resentBytes)} resent`].filter(Boolean);
+  return [size, resumptions, resentBytes && `at most ${formatSize(resentBytes)} resent`].filter(Boolean);
 }
 
 function TransferRow({ transfer }) {
@@ -52,6 +54,20 @@ export const TransferTable = ({ rows }) => html`<div class="wide"><table>
   <tbody>${rows.map((transfer) => html`<${TransferRow} key=${`${transfer.id} ${transfer.direction}`} transfer=${transfer} />`)}</tbody>
 </table></div>`;
 
+/** A node forgets its transfers when it restarts. Its metric samples also begin then, so they show since when it knows. */
+function NoTransfers() {
+  const samples = useSamples().value?.samples;
+  let statement = "This node lists no transfers.";
+  if (samples) {
+    const hasStartedRecently = Date.parse(samples.at(-1).at) - Date.parse(samples[0].at) < RETENTION_MS;
+    statement = hasStartedRecently
+      ? `This node has had no transfers since it started at ${formatTime(samples[0].at)}. It does not list earlier ones.`
+      : "This node has had no transfers in the last ten minutes.";
+  }
+  return html`<p class="dim">${statement} Transfers for joining nodes, <code>lastgood send</code> and${" "}
+    <code>lastgood backup create</code> appear here.</p>`;
+}
+
 export function Transfers({ cluster }) {
   const { value: localTransfers, problem } = useTransfers();
   const peers = otherNodes(cluster);
@@ -62,9 +78,7 @@ export function Transfers({ cluster }) {
   const rows = localTransfers && [...remoteTransfers, ...localTransfers];
   return html`<h1>Transfers</h1>
     <${Loading} value=${localTransfers} problem=${problem} />
-    ${rows?.length === 0 && html`<p class="dim">
-      This node has had no transfers in the last ten minutes. Transfers for joining nodes, <code>lastgood send</code> and${" "}
-      <code>lastgood backup create</code> appear here.</p>`}
+    ${rows?.length === 0 && html`<${NoTransfers} />`}
     ${rows?.length > 0 && html`<${TransferTable} rows=${rows} />`}
     ${peers.length > 0 && html`<p class="dim">Streams and finished transfers on other nodes:${" "}
       ${peers.map((node) => html`<a href=${consoleUrl(node, "transfers")}>${node.id}</a> `)}</p>`}`;

@@ -34,7 +34,7 @@ undo it: lastgood rollback before-rollback-13
 $ load
 {"gold":17,"epoch":31}
 $ lastgood transfers
-05:10:01  done  n3 ← n2, 32.2 MiB, resumed once, 1.0 MiB resent
+05:10:01  done  n3 ← n2, 32.2 MiB, resumed once, at most 1.0 MiB resent
 $ lastgood cluster restore
 Restored 45 spaces as cluster games-2
 $ sleep 1
@@ -82,7 +82,7 @@ def test_varying_values_are_accepted(replacements: list[tuple[str, str]]) -> Non
         ("resumed once", "resumed 2 times"),
         ("1.0 MiB resent", "11.0 MiB resent"),
         ("1.0 MiB resent", "2.0 MiB resent"),
-        (", 1.0 MiB resent", ""),
+        (", at most 1.0 MiB resent", ""),
         ("Restored 45", "Restored 0"),
         ("writes were paused for 0.01 s\n", ""),
         ("$ sleep 1\n", "$ sleep 1\nwarning: disk full\n"),

@@ -27,11 +27,11 @@ SENT = replace(RECEIVED, direction="out", node="n2", peer="n3")
 @pytest.mark.parametrize(
     ("responses", "summaries"),
     [
-        ([[SENT], [RECEIVED]], ["done n3 ← n2, 32.0 MiB, resumed once, 1.0 MiB resent"]),
-        ([[SENT], []], ["done n2 → n3, 32.0 MiB, resumed once, 1.0 MiB resent"]),
+        ([[SENT], [RECEIVED]], ["done n3 ← n2, 32.0 MiB, resumed once, at most 1.0 MiB resent"]),
+        ([[SENT], []], ["done n2 → n3, 32.0 MiB, resumed once, at most 1.0 MiB resent"]),
         (  # The receiver has restarted, so only the sender knows of the interruption.
             [[SENT], [replace(RECEIVED, resumes=0, resent_bytes=0)]],
-            ["done n2 → n3, 32.0 MiB, resumed once, 1.0 MiB resent", "done n3 ← n2, 32.0 MiB"],
+            ["done n2 → n3, 32.0 MiB, resumed once, at most 1.0 MiB resent", "done n3 ← n2, 32.0 MiB"],
         ),
         (
             [[], [replace(RECEIVED, state="running", done_bytes=MIB, resumes=0, resent_bytes=0, rate_bytes_per_s=MIB)]],
@@ -45,3 +45,13 @@ def test_terminal_summarizes_each_transfer(
     monkeypatch.setattr(Client, "query_each_endpoint", lambda *_: responses)
     result = CliRunner().invoke(transfers, ["--endpoints", "http://a:7001,http://b:7001"])
     assert [" ".join(line.split()[1:]) for line in result.stdout.splitlines()[1:]] == summaries
+
+
+@pytest.mark.usefixtures("terminal")
+def test_empty_listing_does_not_rule_out_transfers_before_a_restart(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Client, "query_each_endpoint", lambda *_: [[]])
+    result = CliRunner().invoke(transfers, ["--endpoints", "http://a:7001"])
+    assert result.stdout.splitlines() == [
+        "no transfers are listed",
+        "a node lists those of the last ten minutes, but none from before its last start",
+    ]
