@@ -225,13 +225,11 @@ async def _run_with_workload(context: _RunContext) -> None:
             await workload_task
             sampler_task.cancel()
             append_to_file(context.history_path, workload.history.ops, origin=timeline.started)
-        if not has_recovered:  # Each further check would only wait for its own timeout.
-            _add_findings(drill, report)
-            return
+        catch_up_s = RECOVERY_S_MAX if has_recovered else 0.0  # otherwise, the nodes have already had that time
         saved_op_count = len(workload.history.ops)
         with suppress(LocalClusterError):  # a node that is not ready is reported below, when it fails to respond
-            await asyncio.to_thread(cluster.wait_ready, timeout_s=RECOVERY_S_MAX)
-        unresponsive_nodes = await workload.read_everywhere(within_s=RECOVERY_S_MAX)
+            await asyncio.to_thread(cluster.wait_ready, timeout_s=catch_up_s)
+        unresponsive_nodes = await workload.read_everywhere(within_s=catch_up_s)
         append_to_file(context.history_path, workload.history.ops[saved_op_count:], origin=timeline.started)
         report.findings.append(_responsiveness_finding(unresponsive_nodes, urls))
         drill.say("clients stopped; checking the history")

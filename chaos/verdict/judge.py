@@ -117,7 +117,7 @@ class Judge:
         self.checked_writes = 0
 
     def exclude_nodes(self, unresponsive_nodes: Collection[str]) -> None:
-        """Sets the nodes that are not asked for undo records, because the request for each space would time out."""
+        """Stops querying these nodes, because each request would wait for its timeout. The caller fails the run."""
         self._responsive_nodes = [node for node in self._nodes if node not in unresponsive_nodes]
 
     async def _read_undo_log(self, space: str, from_seq: int) -> tuple[list[dict[str, Any]], bool]:
@@ -264,10 +264,14 @@ class Judge:
 
     async def findings(self) -> list[Finding]:
         """Runs the final checks against the nodes, and returns all findings with the most informative first."""
+        if self._responsive_nodes != self._nodes:  # The other checks need every node.
+            return await self._history_findings()
         return [*await self._history_findings(), await self.compare_replicas(), await self.check_snapshots()]
 
     async def _recheck_durability(self) -> Finding | None:
         """Checks that the log still has the records that earlier pieces saw, as far back as it reaches."""
+        if self._spaces and not self._responsive_nodes:
+            return Finding("acknowledged writes are there", False, "no node responds, so the undo log cannot be read")
         for name, space in self._spaces.items():
             records, _ = await self._read_undo_log(name, 0)
             current_lvcs = {record["tx_id"]: record["lvc"] for record in records if record.get("tx_id")}

@@ -108,7 +108,6 @@ def test_run_whose_nodes_do_not_start_again_fails(tmp_path, monkeypatch, lost_no
     monkeypatch.setattr("lastgood_server.chaos.run.RECOVERY_S_MAX", 10)
     if not has_quorum:
         monkeypatch.setattr("lastgood_server.chaos.drill.RECOVERY_S_MAX", 10)
-    monkeypatch.setattr("lastgood_server.chaos.verdict.judge.RETRY_TIMEOUT_S", 2)
     undo_log_nodes = set()
     get = SingleAttemptClient.get
 
@@ -125,6 +124,7 @@ def test_run_whose_nodes_do_not_start_again_fails(tmp_path, monkeypatch, lost_no
     monkeypatch.setattr(SingleAttemptClient, "get", record_undo_log_reads)
     _, broken, told = hurt("kill-all", 1, tmp_path, hear=prevent_restarts)
     assert broken >= {failed_check, "nodes stay up"}, told
+    assert ("acknowledged writes are there" in broken) != has_quorum, told
     assert undo_log_nodes == ({"n2"} if has_quorum else set())
 
 

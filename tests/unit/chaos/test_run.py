@@ -42,7 +42,7 @@ async def test_history_file_includes_the_final_reads(monkeypatch, tmp_path):
     for name in ("SingleAttemptClient", "FaultDrill", "_add_workload_summary", "_add_findings"):
         monkeypatch.setattr(run, name, MagicMock())
     for name in ("Judge", "Sampler"):
-        monkeypatch.setattr(run, name, Mock(return_value=AsyncMock()))
+        monkeypatch.setattr(run, name, Mock(return_value=AsyncMock(exclude_nodes=Mock())))
     monkeypatch.setattr(run, "_recover", AsyncMock())
     monkeypatch.setattr(run, "WARM_UP_S", 0)
     monkeypatch.setattr(run, "COOL_DOWN_S", 0)
