@@ -188,6 +188,18 @@ def test_abandoned_save_does_not_replace_a_later_change(cluster, arguments, late
     assert response.status == 404 if later_change == "delete" else json.loads(response.body) == "later"
 
 
+def test_abandoned_first_save_does_not_recreate_a_deleted_space(cluster):
+    responses = send_delayed_save(cluster, space="session", create=True)
+    while not responses:
+        cluster.world.run(0.1)
+    assert cluster.request(cluster.leader, "putState", space="session", data=b"1", create=True).status == 200
+    assert cluster.request(cluster.leader, "deleteSpace", space="session").status == 204
+    cluster.world.network.heal()
+    cluster.world.run(2)
+    assert cluster.request(cluster.leader, "getState", space="session").status == 404
+    assert cluster.save(2, space="session", create=True).status == 200
+
+
 def test_abandoned_save_does_not_replace_a_save_that_is_being_committed(cluster):
     cluster.save("first")
     responses = send_delayed_save(cluster)

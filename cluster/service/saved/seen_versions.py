@@ -16,7 +16,7 @@ from lastgood_server.node.machine import StateMachine
 from lastgood_server.node.reads.versions import Version
 
 SPACES_MAX: Final = 1_024  # the oldest response is forgotten first
-UNKNOWN_VERSION: Final = (0, 0, 0)  # No space has it, so the leader reports the current version.
+UNKNOWN_VERSION: Final = (-1, -1, -1)  # No name has it, so the leader reports the current version.
 
 
 class SeenVersions:
@@ -37,9 +37,9 @@ class SeenVersions:
         if len(self._acknowledged) > SPACES_MAX:
             self._acknowledged.popitem(last=False)
 
-    def newest(self, space: str) -> Version | None:
-        """Returns None if the space does not exist. It never waits for this node's state to become readable."""
+    def newest(self, space: str) -> Version:
+        """Returns a value of `version_of_name`. It never waits for this node's state to become readable."""
         index, version = self._acknowledged.get(space, (0, UNKNOWN_VERSION))
         if index > self._machine.applied_index or self._machine.busy or self._replica.state_invalid:
             return version
-        return self._machine.version_reader.current_version(space)
+        return self._machine.version_reader.version_of_name(space)
