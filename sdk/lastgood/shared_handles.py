@@ -131,6 +131,7 @@ class HandleHistory:
     """Records which callers have loaded and saved which objects through one handle."""
 
     __slots__ = (
+        "_copy_saver",
         "_event_number",
         "_informed_callers",
         "_last_caller",
@@ -150,6 +151,7 @@ class HandleHistory:
         self._informed_callers = weakref.WeakSet[object]()  # those that have loaded or saved the latest version
         self._late_save: tuple[int, int] | None = None  # the number of the last one, and the LVC that it created
         self._last_uncertain_load: UncertainLoad | None = None
+        self._copy_saver: Caller | None = None  # the caller of the last save, unless that caused an event
 
     def record_load(
         self,
@@ -184,9 +186,15 @@ class HandleHistory:
         is_loaded = loaded_event_number is not None
         if is_loaded:
             self._record_event(caller)
+        self._copy_saver = None if is_loaded else caller
         self._record_version()
         event_number = self._event_number if is_loaded or default is not None else None
         self._remember(value, size_bytes, caller, event_number, default, self._uncertain_load_of(value))
+
+    def attribute_version_to_last_saver(self) -> None:
+        """Records the load of a late save as an event of its saver, so that it outdates only the objects of others."""
+        if self._copy_saver is not None:
+            self._record_event(self._copy_saver)
 
     def record_late_save(self, save_number: int, lvc: int) -> None:
         self._late_save = save_number, lvc

@@ -31,6 +31,7 @@ class _Stream(Protocol):
     _calls: PendingCalls
 
     def disconnect(self) -> None: ...
+    def move_to(self, url: str) -> None: ...
     async def close(self) -> None: ...
 
 
@@ -58,6 +59,11 @@ class LongPollRouter:
             response = start_call(self._overflow_stream_with_capacity())
             response.add_done_callback(self._on_overflow_poll_done)
         return response
+
+    def follow(self, url: str) -> None:
+        """Moves all polls to the main stream's new endpoint. A poll alone cannot tell that its node is cut off."""
+        for stream in self._overflow_streams:
+            stream.move_to(url)
 
     async def close(self) -> None:
         await asyncio.gather(*(stream.close() for stream in self._overflow_streams))

@@ -17,6 +17,7 @@ from click.testing import CliRunner
 
 import lastgood
 import lastgood.sqlite
+from lastgood_server.chaos.network.proxied import Fabric
 from lastgood_server.cluster.service.reading.waits import WAITS_MAX
 from lastgood_server.tools.cli.main import cli
 from lastgood_server.tools.local import LocalCluster
@@ -164,3 +165,25 @@ async def test_watches_in_a_fleet_delay_no_call(started) -> None:
             await room.save("changed")
         assert set(await all_watches) == {1}
         assert all(response.spaces != [] for response in await prefix_polls)
+
+
+@pytest.mark.slow
+async def test_all_watches_leave_a_leader_that_is_cut_off(tmp_path) -> None:
+    with Fabric() as fabric, fabric.cluster(tmp_path).up() as cluster:
+        async with connect(cluster.endpoints) as store:
+            room = await store.space("room", create=True)
+            leader = (await store.cluster()).leader
+
+            async def is_at_leader() -> bool:
+                await room.info()
+                return store.stream._link.node == leader
+
+            async def wait_for_change() -> int:
+                return await anext(version.lvc async for version in room.watch() if version.lvc)
+
+            await eventually(is_at_leader, "the client has not moved to the leader")
+            watches = [asyncio.ensure_future(wait_for_change()) for _ in range(300)]
+            await wait_for_polls(store, len(watches))
+            fabric.partition([leader], [node.id for node in cluster.nodes if node.id != leader])
+            await room.save(1)
+            assert await asyncio.wait_for(asyncio.gather(*watches), HANG_S) == [1] * len(watches)

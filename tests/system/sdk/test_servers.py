@@ -105,6 +105,13 @@ store, room, versions = asyncio.run(main())
 assert room.write(0, b"new").lvc == next(versions).lvc
 store.close()
 """,
+    "profiler replaces the tracer": """
+import greenlet
+with lastgood.sync.connect(url) as store:
+    store.put("profiled", 1)
+    greenlet.settrace(lambda event, greenlets: None)
+    assert store.get("profiled") == 1 and asyncio._get_running_loop() is None
+""",
     "django": """
 import django
 from django.conf import settings
@@ -141,6 +148,7 @@ with lastgood.sync.connect(url) as store:
         ("no greenlet sees the loop", "first"),
         pytest.param("no greenlet sees the loop", "after the import", marks=pytest.mark.slow),
         pytest.param("client outlives a loop of the program", "first", marks=pytest.mark.slow),
+        pytest.param("profiler replaces the tracer", "first", marks=pytest.mark.slow),
         pytest.param("django", "first", marks=[needs("django"), pytest.mark.slow]),
         pytest.param("greenlets wait for the write lock", "after the import", marks=pytest.mark.slow),
     ],

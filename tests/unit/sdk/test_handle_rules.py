@@ -260,6 +260,39 @@ async def autosave(table: Table, reader: str | None = None, snapshot: Callable[[
     await table.save(with_order(game, "bob"))
 
 
+async def autosave_whose_response_overtakes_a_reader(table: Table) -> None:
+    """The reader's first request misses the save, whose response arrives before the reader continues."""
+    game = with_order(await table.load(), "ann")
+    await table.cancel_save(game, load_waits_s=600)
+    ask = table.room._ask
+
+    async def ask_then_commit(request: Any, **options: Any) -> Any:
+        response = await ask(request, **options)
+        if table._cluster.held_writes:
+            await table.commit()
+            await ask(request)
+        return response
+
+    table.room._ask = ask_then_commit
+    await asyncio.create_task(table.load())
+    await table.save(with_order(game, "bob"))
+
+
+async def readers_find_the_copy_of_another_task(table: Table) -> None:
+    state = await table.load()
+    await asyncio.create_task(table.cancel_save({"orders": ["ann"]}, load_waits_s=600))
+    await table.load_during(table.commit)
+    await asyncio.create_task(table.load())
+    await table.save(with_order(state, "bob"))
+
+
+async def shutdown_cancels_the_autosave_of_a_copy(table: Table) -> None:
+    game = with_order(await table.load(), "ann")
+    await asyncio.create_task(table.cancel_save(dict(game)))
+    await table.commit()
+    await table.save(with_order(game, "bob"))
+
+
 async def autosave_while_a_load_waits(table: Table) -> None:
     game = with_order(await table.load(), "ann")
     await table.cancel_save(game, load_waits_s=600)
@@ -316,6 +349,9 @@ CANCELLATION_PROGRAMS = {
         ["ann", "bob"],
     ),
     "autosave of a copy, and a reader waits": (partial(autosave, reader="waits", snapshot=dict), SAVED, ["ann", "bob"]),
+    "response overtakes a reader": (autosave_whose_response_overtakes_a_reader, SAVED, ["ann", "bob"]),
+    "readers find the copy of another task": (readers_find_the_copy_of_another_task, CONFLICT, ["ann"]),
+    "shutdown cancels the autosave of a copy": (shutdown_cancels_the_autosave_of_a_copy, WARNED, ["ann", "bob"]),
     "autosave while a load waits": (autosave_while_a_load_waits, SAVED, ["ann", "bob"]),
     "autosave after a refused request": (autosave_after_a_refused_request, SAVED, ["ann", "bob"]),
 }

@@ -44,3 +44,11 @@ async def test_error_of_a_failed_guard_survives_pickling(room: lastgood.Space) -
             await room.store.updates.abort(update.id)
     assert raised.value.update.state == "aborted"
     assert_survives_pickling(raised.value)
+
+
+class Slow(lastgood.Unavailable, TimeoutError):
+    """A program's own error, whose second base class has another layout."""
+
+
+def test_subclass_of_a_program_survives_pickling() -> None:
+    assert_survives_pickling(Slow("detail"))
