@@ -13,6 +13,7 @@ from contextlib import contextmanager, redirect_stderr, redirect_stdout
 from typing import Final, TextIO
 
 INTERRUPTED_WAIT_S: Final = 1.0  # the report then goes to stderr, even if the reader of stdout is still busy
+CHECK_WAIT_S: Final = 0.2
 
 
 class _QueuedStream:
@@ -81,4 +82,12 @@ async def drain_stdout() -> None:
     stdout: object = sys.stdout
     if isinstance(stdout, _QueuedStream):
         await asyncio.wrap_future(stdout.drained())
+        stdout.raise_if_failed()
+
+
+def check_stdout() -> None:
+    """Raises OSError if a write has failed. It waits for a slow reader too briefly to miss a heartbeat."""
+    stdout: object = sys.stdout
+    if isinstance(stdout, _QueuedStream):
+        wait([stdout.drained()], CHECK_WAIT_S)
         stdout.raise_if_failed()

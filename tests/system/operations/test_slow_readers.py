@@ -161,3 +161,24 @@ def test_stopped_release_reports_although_its_node_is_frozen(started, tmp_path):
                 cluster.resume(node_id)
     assert process.returncode == -signal.SIGTERM
     assert report.decode().splitlines() == ["Error: interrupted: crane and its spaces roll back to before v2"]
+
+
+def test_script_that_prints_in_an_endless_loop_reaches_its_time_limit(user, prefix):
+    words = ["repair", "loop", "--prefix", prefix, "--since", "good", "--dry-run", "--run", "yes >&2"]
+    with user.start(*words) as process:
+        try:
+            deadline_s = time.monotonic() + PATIENCE_S
+            while process.stderr.read1(4_096):
+                assert time.monotonic() < deadline_s
+                time.sleep(0.01)  # keeps the pipe full
+            assert process.wait(PATIENCE_S) == 1
+        finally:
+            process.terminate()
+
+
+def test_release_is_rolled_back_if_its_last_step_cannot_be_printed(user):
+    user.run("route", "start", "hoist", "v1")
+    with open("/dev/full", "w") as full_device:
+        process = user.start("release", "hoist", "v2", "--weights", "100", "--every", "1s", stdout=full_device)
+        process.communicate(timeout=PATIENCE_S)
+    assert process.returncode == 1 and "v2" not in user.run("route", "show", "hoist")

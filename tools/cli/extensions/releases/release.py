@@ -10,6 +10,7 @@ import lastgood
 from lastgood.routes.checks import Check
 from lastgood.routes.releases import DEFAULT_WEIGHTS
 from lastgood_server.tools.cli.argument_types import SIMPLE_NAME, Duration, ParsedArgument
+from lastgood_server.tools.cli.background_output import check_stdout
 from lastgood_server.tools.cli.client import Client, Failure, client_options
 
 STEP_S_MAX = 6 * 86_400
@@ -94,6 +95,7 @@ def release(
         pause_hint = f"; {step.paused}: lastgood route resume {service}" if step.paused else ""
         text = f"{step.percent:g} % of {service} routed to {version}, {step.count} spaces moved{pause_hint}"
         client.out.line(step, text)
+        check_stdout()  # The command would otherwise fail after it has confirmed the release.
 
     health_check = _build_check(check, prometheus)
 
