@@ -1,7 +1,7 @@
-"""Finds the text that the serializers of a pydantic model produce for its bytes, such as base64url or hexadecimal.
+"""Finds the text that a JSON state stores for the bytes of a pydantic model, such as base64url or hexadecimal.
 
-Pydantic returns that text as bytes, which would be encoded a second time for every reader of JSON. Bytes without a
-serializer remain bytes, because they have no text that all readers understand.
+Pydantic returns a serializer's text as bytes, which would be encoded a second time for every reader of JSON. Other
+bytes remain bytes, which these readers see as standard base64, unless their field is stored in another form.
 """
 
 from __future__ import annotations
@@ -9,78 +9,105 @@ from __future__ import annotations
 import dataclasses
 from base64 import urlsafe_b64encode
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from typing import Any, Final
 
 from lastgood.changing.origins import Path
 from lastgood.memento.models import accepted_names, leaves
 
 KEY_SUFFIX: Final = "(the key)"  # distinguishes the path of a key from that of its value
+_SEQUENCE_TYPES: Final = (list, tuple, set, frozenset, deque)
 
 
 class EncodedBytes:
-    """The texts for the bytes of one state, by their paths.
+    """The texts for the bytes of one state, by their paths."""
 
-    Unless the state `was_json`, its readers expect raw bytes, so only bytes that are already encoded become text.
-    """
-
-    def __init__(self, *, was_json: bool) -> None:
-        self._was_json = was_json
-        self._unexamined_models: list[tuple[Any, Any, Path]] = []
+    def __init__(self, *, uses_json_serializers: bool) -> None:
+        self._uses_json_serializers = uses_json_serializers  # they may be for display, so that their text does not load
+        self._unexamined_models: list[tuple[Any, Any, dict[Any, Any], Path]] = []
         self._texts: dict[Path, str] = {}
-        self._encoded_values: set[bytes] = set()
         self.has_replaced = False
 
-    def add_model(self, model: Any, form: Any, path: Path) -> None:
+    def add_model(self, model: Any, form: Any, stored: dict[Any, Any], path: Path) -> None:
         """Registers a model with its `saved_form`. Most states have no bytes, so it is examined only on demand."""
-        self._unexamined_models.append((model, form, path))
-
-    def _examine(self, model: Any, form: Any, path: Path) -> None:
-        """Records the texts of a model's fields, except for those of nested models."""
-        cls: Any = type(model)
-        is_root = cls.__pydantic_root_model__
-        is_base64 = cls.model_config.get("ser_json_bytes") == "base64"
-        for name, (stored_name, *_) in accepted_names(cls).items():
-            if not _holds_bytes(form if is_root or not isinstance(form, dict) else form.get(stored_name)):
-                continue
-            value = getattr(model, name, None)
-            included_names = None if is_root else {name}
-            try:
-                dump = model.model_dump(
-                    mode="json", include=included_names, by_alias=False, round_trip=True, warnings=False
-                )
-            except ValueError:  # bytes without a serializer are not valid UTF-8
-                continue
-            if is_root:
-                self._add(value, dump, path, is_base64)
-            elif isinstance(dump, dict):
-                self._add(value, dump.get(name), (*path, stored_name), is_base64)
-
-    def _add(self, value: Any, dump: Any, path: Path, is_base64: bool) -> None:
-        if isinstance(dump, str):
-            is_raw = isinstance(value, bytes | bytearray)
-            if not is_raw or dump.encode() != (urlsafe_b64encode(value) if is_base64 else value):
-                self._texts[path] = dump
-                self._encoded_values.add(dump.encode())
-        elif isinstance(dump, list) and isinstance(value, list | tuple | set | frozenset | deque):
-            for index, (item, dumped_item) in enumerate(zip(value, dump, strict=False)):
-                self._add(item, dumped_item, (*path, index), is_base64)
-        elif isinstance(dump, dict) and isinstance(value, Mapping):
-            for (key, item), (dumped_key, dumped_item) in zip(value.items(), dump.items(), strict=False):
-                self._add(key, dumped_key, (*path, key, KEY_SUFFIX), is_base64)
-                self._add(item, dumped_item, (*path, key), is_base64)
-        elif isinstance(dump, dict) and dataclasses.is_dataclass(value):
-            for name, dumped_item in dump.items():
-                self._add(getattr(value, name, None), dumped_item, (*path, name), is_base64)
+        self._unexamined_models.append((model, form, stored, path))
 
     def to_stored(self, value: bytes, path: Path) -> bytes | str:
         """Returns what to store for the bytes at a path, which a serializer may already have encoded."""
         while self._unexamined_models:
             self._examine(*self._unexamined_models.pop())
-        if path not in self._texts or not (self._was_json or value in self._encoded_values):
-            return value
-        self.has_replaced = True
-        return self._texts[path] if self._was_json else value.decode()
+        self.has_replaced |= path in self._texts
+        return self._texts.get(path, value)
+
+    def _examine(self, model: Any, form: Any, stored: dict[Any, Any], path: Path) -> None:
+        """Records the texts of a model's fields, except for those of nested models."""
+        is_root = model.__pydantic_root_model__
+        cls: Any = type(model)
+        names = accepted_names(cls)
+        for name, value in (vars(model) | (model.model_extra or {})).items():
+            stored_name = names.get(name, [name])[0]
+            if not _holds_bytes(form if is_root or not isinstance(form, dict) else form.get(stored_name)):
+                continue
+            field_path = path if is_root else (*path, stored_name)
+            stored_texts = {item for item in leaves(stored.get(stored_name)) if isinstance(item, str) and item}
+            json_items = list(_pair(value, _dump_field(model, name, "json"), field_path))
+            self._add_json_texts(json_items, stored_texts, model.model_config)
+            # These take precedence, because `ser_json_bytes` encodes the result of a serializer again.
+            for item_path, item, dump in _pair(value, _dump_field(model, name, "python"), field_path):
+                if dump != item:
+                    with suppress(UnicodeDecodeError):
+                        self._texts[item_path] = dump if isinstance(dump, str) else dump.decode()
+
+    def _add_json_texts(self, items: list[tuple[Path, Any, Any]], stored_texts: set[str], config: Any) -> None:
+        """Records the texts that one field has only in JSON. Its stored form decides where several would load."""
+        reads_utf8 = config.get("val_json_bytes", "utf8") == "utf8"
+        stored_values = {text.encode(errors="replace") for text in stored_texts}
+        is_utf8 = reads_utf8 and any(isinstance(item, bytes) and item in stored_values for _, item, _ in items)
+        has_stored_dump = any(text in stored_texts for _, _, text in items)
+        uses_serializer = self._uses_json_serializers and (has_stored_dump or not is_utf8)
+        characters = set("".join(stored_texts))
+        is_url_safe = not characters.isdisjoint("-_") and characters.isdisjoint("+/")
+        is_standard_base64 = config.get("ser_json_bytes") == "base64" and not is_url_safe
+        for path, item, text in items:
+            if not isinstance(item, bytes | bytearray):
+                self._texts[path] = text
+            elif text.encode() == item:  # it has no serializer
+                if is_utf8:
+                    self._texts[path] = text
+            elif uses_serializer:
+                if not is_standard_base64 or text.encode() != urlsafe_b64encode(item):
+                    self._texts[path] = text
+            elif reads_utf8:
+                with suppress(UnicodeDecodeError):
+                    self._texts[path] = item.decode()
+
+
+def _dump_field(model: Any, name: str, mode: str) -> Any:
+    """Returns the serialized value of a field, or None if it has none, such as invalid UTF-8 in JSON."""
+    is_root = model.__pydantic_root_model__
+    for included_names in [None] if is_root else [{name}, None]:  # a model's serializer may need all fields
+        with suppress(ValueError, TypeError):
+            dump = model.model_dump(mode=mode, include=included_names, by_alias=False, round_trip=True, warnings=False)
+            return dump.get(name) if isinstance(dump, dict) and not is_root else dump
+    return None
+
+
+def _pair(value: Any, dump: Any, path: Path) -> Iterator[tuple[Path, Any, Any]]:
+    """Yields the path, the original and the serialized form of each item that is serialized as text or bytes."""
+    if isinstance(dump, str | bytes):
+        yield path, value, dump
+    elif isinstance(dump, _SEQUENCE_TYPES) and isinstance(value, _SEQUENCE_TYPES):
+        dumped_items = value if dump == value else dump  # equal sets may differ in their order
+        for index, (item, dumped_item) in enumerate(zip(value, dumped_items, strict=False)):
+            yield from _pair(item, dumped_item, (*path, index))
+    elif isinstance(dump, dict) and isinstance(value, Mapping):
+        for (key, item), (dumped_key, dumped_item) in zip(value.items(), dump.items(), strict=False):
+            yield from _pair(key, dumped_key, (*path, key, KEY_SUFFIX))
+            yield from _pair(item, dumped_item, (*path, key))
+    elif isinstance(dump, dict) and dataclasses.is_dataclass(value):
+        for name, dumped_item in dump.items():
+            yield from _pair(getattr(value, name, None), dumped_item, (*path, name))
 
 
 def _holds_bytes(value: Any) -> bool:

@@ -56,7 +56,7 @@ class Rebuilder:
             return value
         if isinstance(value, dict):
             return self._rebuild_object(value, value, path)
-        if isinstance(value, COLLECTION_TYPES) or (cls is deque and self.has_models):
+        if isinstance(value, COLLECTION_TYPES) or (cls is deque and self.encoded_bytes is not None):
             self.rebuilt_values.append((path, value))
             items = [self.rebuild(item, (*path, index)) for index, item in enumerate(value)]
             try:
@@ -78,7 +78,8 @@ class Rebuilder:
         self.has_models = True
         form = saved_form(model)
         if self.encoded_bytes is not None:
-            self.encoded_bytes.add_model(model, form, path)
+            origin = self.origins.objects.get(id(model))
+            self.encoded_bytes.add_model(model, form, origin.stored if origin else {}, path)
         if isinstance(form, dict) and not model.__pydantic_root_model__:
             return self._rebuild_object(model, form, path)
         return self.rebuild(form, path)

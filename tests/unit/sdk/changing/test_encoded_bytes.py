@@ -5,7 +5,6 @@ from base64 import b64encode, urlsafe_b64encode
 from collections import deque
 from typing import Annotated
 
-import msgspec
 import pytest
 
 pytest.importorskip("pydantic")
@@ -25,6 +24,7 @@ from pydantic import (
     StrictBytes,
     conbytes,
     create_model,
+    model_serializer,
 )
 from typing_extensions import TypedDict
 
@@ -47,6 +47,10 @@ class HexEncoder(EncoderProtocol):
         return value.hex().encode()
 
 
+def base64(value):
+    return b64encode(value).decode()
+
+
 def base64url(value):
     return urlsafe_b64encode(value).decode()
 
@@ -54,13 +58,13 @@ def base64url(value):
 FROM_HEX = BeforeValidator(lambda value: bytes.fromhex(value) if isinstance(value, str) else value)
 # The annotation, the model's configuration, and the function that returns the expected text.
 ENCODINGS = {
-    "Base64Bytes": (Base64Bytes, {}, lambda value: b64encode(value).decode()),
+    "Base64Bytes": (Base64Bytes, {}, base64),
     "Base64UrlBytes": (Base64UrlBytes, {}, base64url),
     "EncodedBytes": (Annotated[bytes, EncodedBytes(HexEncoder)], {}, bytes.hex),
     "serializer": (Annotated[bytes, FROM_HEX, PlainSerializer(bytes.hex)], {}, bytes.hex),
     "JSON serializer": (Annotated[bytes, FROM_HEX, PlainSerializer(bytes.hex, when_used="json")], {}, bytes.hex),
     "hex setting": (bytes, {"ser_json_bytes": "hex", "val_json_bytes": "hex"}, bytes.hex),
-    "base64 setting": (bytes, {"val_json_bytes": "base64"}, lambda value: b64encode(value).decode()),
+    "base64 setting": (bytes, {"val_json_bytes": "base64"}, base64),
 }
 # The annotation for a type of items, the value for some items, and its JSON form.
 CONTAINERS = {
@@ -73,10 +77,6 @@ CONTAINERS = {
     "keys": (lambda item: dict[item, int], *[lambda items: dict.fromkeys(items, 1)] * 2),
     "TypedDict": (lambda item: TypedDict("Keys", {"all": list[item]}), *[lambda items: {"all": items}] * 2),
 }
-
-
-def over_http(memento):
-    return msgspec.json.decode(msgspec.json.encode(unpack_anything(memento)))
 
 
 @pytest.mark.parametrize("container", CONTAINERS)
@@ -123,8 +123,7 @@ class User(BaseModel):
     salt: bytes = b""
 
 
-@pytest.mark.parametrize("pack", [as_json, pack_anything])
-def test_binary_state_receives_text_for_encoded_bytes_only(pack):
+def test_json_state_that_becomes_binary_receives_text_for_encoded_bytes_only():
     backups = {bytes([number]) * 3 for number in range(200, 220)}
 
     def edit(user):
@@ -132,12 +131,88 @@ def test_binary_state_receives_text_for_encoded_bytes_only(pack):
         user.backups = backups
         user.salt = urlsafe_b64encode(NEW)  # equal to the text of another field
 
-    saved = change(pack({"keys": [base64url(OLD)]}), User, edit)
+    saved = change(as_json({"keys": [base64url(OLD)]}), User, edit)
     state = unpack_anything(saved)
     assert (state["keys"], state["salt"]) == ([base64url(OLD), base64url(NEW)], urlsafe_b64encode(NEW))
     assert set(state["backups"]) == set(map(base64url, backups))
-    saved = change(saved, User, lambda user: user.keys.pop(0))
-    assert over_http(saved)["keys"] == [base64url(NEW)]
+
+
+def test_state_saved_from_a_model_keeps_one_encoding():
+    @dataclasses.dataclass
+    class Reader:
+        keys: list[bytes]
+
+    saved = change(pack_anything(User(keys=[base64url(OLD)])), User, lambda user: user.keys.append(NEW))
+    assert unpack_anything(saved, Reader).keys == [urlsafe_b64encode(OLD), urlsafe_b64encode(NEW)]
+    assert unpack_anything(saved, User).keys == [OLD, NEW]
+
+
+SHOWN_AS_HEX = Annotated[bytes, PlainSerializer(bytes.hex, when_used="json")]
+REDACTED = Annotated[bytes, PlainSerializer(lambda value: "***", when_used="json")]
+
+
+@pytest.mark.parametrize("note", ["abc", "changed"])
+@pytest.mark.parametrize(
+    ("annotation", "config"),
+    [(bytes, {"ser_json_bytes": "base64"}), (bytes, {"ser_json_bytes": "hex"}), (SHOWN_AS_HEX, {}), (REDACTED, {})],
+    ids=["base64 setting", "hex setting", "shown as hex", "redacted"],
+)
+def test_field_whose_json_text_does_not_load_leaves_other_fields_intact(annotation, config, note):
+    def edit(user):
+        user.keys.append(NEW)
+        user.note = note.encode()
+
+    model = create_model("User", keys=(list[Base64Bytes], ...), note=(annotation, ...), __config__=config)
+    saved = change(as_json({"keys": [base64(OLD)], "note": "abc"}), model, edit)
+    assert saved == as_json({"keys": [base64(OLD), base64(NEW)], "note": note})
+
+
+@pytest.mark.parametrize("encoding", ["Base64Bytes", "JSON serializer"])
+def test_serializer_of_a_model_may_need_all_fields(encoding):
+    annotation, _, encode = ENCODINGS[encoding]
+
+    class Account(BaseModel):
+        keys: list[annotation]
+        logins: int
+
+        @model_serializer(mode="wrap")
+        def serialize(self, handler):
+            fields = handler(self)
+            return fields | {"logins": int(fields["logins"])}
+
+    saved = change(as_json({"keys": [encode(OLD)], "logins": 1}), Account, lambda account: account.keys.append(NEW))
+    assert saved == as_json({"keys": [encode(OLD), encode(NEW)], "logins": 1})
+
+
+def test_typed_extra_fields_are_stored_as_their_text():
+    class Keys(BaseModel, extra="allow"):
+        __pydantic_extra__: dict[str, Base64Bytes]
+
+    saved = change(as_json({"phone": base64(OLD)}), Keys, lambda keys: setattr(keys, "laptop", NEW))
+    assert saved == as_json({"phone": base64(OLD), "laptop": base64(NEW)})
+
+
+@pytest.mark.parametrize("encode", [base64, base64url])
+def test_base64_setting_keeps_the_stored_alphabet(encode):
+    config = {"ser_json_bytes": "base64", "val_json_bytes": "base64"}
+    model = create_model("User", keys=(list[bytes], ...), __config__=config)
+    saved = change(as_json({"keys": [encode(OLD)]}), model, lambda user: user.keys.append(NEW))
+    assert saved == as_json({"keys": [encode(OLD), encode(NEW)]})
+
+
+def test_bytes_without_a_serializer_join_a_field_that_stores_them_as_text():
+    model = create_model("User", keys=(list[tuple[Base64Bytes, bytes]], ...))
+    saved = change(as_json({"keys": [[base64(OLD), "a"]]}), model, lambda user: user.keys.append((NEW, b"c")))
+    assert saved == as_json({"keys": [[base64(OLD), "a"], [base64(NEW), "c"]]})
+
+
+@pytest.mark.parametrize("encoding", ENCODINGS)
+def test_new_bytes_may_equal_the_text_of_a_stored_item(encoding):
+    annotation, config, encode = ENCODINGS[encoding]
+    model = create_model("User", keys=(list[annotation], ...), __config__=config)
+    value = encode(OLD).encode()
+    saved = change(as_json({"keys": [encode(OLD)]}), model, lambda user: user.keys.append(value))
+    assert saved == as_json({"keys": [encode(OLD), encode(value)]})
 
 
 def test_encoded_bytes_that_earlier_releases_stored_load_unchanged():
