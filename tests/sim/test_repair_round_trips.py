@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import AsyncExitStack, closing
 from functools import partial
 
 import msgspec
@@ -25,6 +25,7 @@ from tests.sim.twins.node import TwinNode
 ROOMS = [f"room-{number:03}" for number in range(120)]
 HEAVY_ROOMS = ROOMS[-40:]
 HEAVY_BYTES = 40_000
+THIN_BYTES_PER_S = 200_000
 ROUND_TRIP_S = 0.09  # simulated timers fire every 0.1 s
 
 
@@ -40,8 +41,10 @@ class Incident:
         self.round_trip_s = 0.0
         self.script_s = 0.0
         self.script_calls = 0
-        self.bytes_in_flight = 0
+        self.thin_direction: concurrency.Direction | None = None
+        self.bytes_in_flight = 0  # in the thin direction
         self.peak_bytes_in_flight = 0
+        self._link_free_at_s = 0.0
         self._send_directly = node.send
         node.send = self._send_through_link
         self.run(self.save(ROOMS, gold=10))
@@ -54,10 +57,13 @@ class Incident:
 
     async def _send_through_link(self, request):
         response = await self._send_directly(request)
-        size_bytes = len(msgspec.msgpack.encode([request, response], enc_hook=repr))
+        message = {"upload": request, "download": response}.get(self.thin_direction)
+        size_bytes = 0 if message is None else len(msgspec.msgpack.encode(message, enc_hook=repr))
+        now_s = asyncio.get_running_loop().time()
+        self._link_free_at_s = max(self._link_free_at_s, now_s) + size_bytes / THIN_BYTES_PER_S
         self.bytes_in_flight += size_bytes
         self.peak_bytes_in_flight = max(self.peak_bytes_in_flight, self.bytes_in_flight)
-        await asyncio.sleep(self.round_trip_s)
+        await asyncio.sleep(self._link_free_at_s - now_s + self.round_trip_s)
         self.bytes_in_flight -= size_bytes
         return response
 
@@ -125,6 +131,13 @@ def test_distant_dry_run_repair_and_undo_each_need_fewer_round_trips_than_rooms(
     assert incident.run(incident.gold()) == {100}
 
 
+def test_wide_link_carries_as_many_heavy_rooms_at_a_time_as_small_ones(incident: Incident) -> None:
+    incident.run(incident.save_large(ROOMS, gold=100, chat_chars=HEAVY_BYTES))
+    assert incident.run(incident.count_round_trips(incident.repair(dry_run=True))) < len(ROOMS) / 3
+    assert incident.run(incident.count_round_trips(incident.repair())) < len(ROOMS)
+    assert incident.run(incident.count_round_trips(incident.node.store.undo_repair("gold"))) < len(ROOMS)
+
+
 def test_round_trips_also_overlap_for_rooms_that_were_saved_after_their_check(incident: Incident, monkeypatch) -> None:
     finish = RepairRun.finish
 
@@ -153,17 +166,21 @@ def test_nearby_repair_with_a_slow_script_does_not_raise_its_concurrency(inciden
 
 
 def test_few_large_rooms_are_in_memory_even_after_many_small_ones(
-    incident: Incident, concurrent_names: list[set[str]]
+    incident: Incident, concurrent_names: list[set[str]], monkeypatch
 ) -> None:
+    monkeypatch.setattr(concurrency, "BUDGET_BYTES_MAX", concurrency.BUDGET_BYTES_MIN)
     large_rooms = ROOMS[-30:]
-    incident.run(incident.save_large(large_rooms, gold=100, chat_chars=concurrency.IN_FLIGHT_BYTES_MAX))
+    incident.run(incident.save_large(large_rooms, gold=100, chat_chars=concurrency.BUDGET_BYTES_MAX))
     incident.run(incident.count_round_trips(incident.repair(dry_run=True)))
     assert max(map(len, concurrent_names)) > 3 * concurrency.SPACES_MIN
     assert max(len(names.intersection(large_rooms)) for names in concurrent_names) <= concurrency.SPACES_MIN
 
 
+@pytest.mark.parametrize("thin_direction", ["download", "upload"])
 @pytest.mark.parametrize("heavy_part", ["before", "now", "repaired"])
-def test_quick_rooms_do_not_let_the_heavy_ones_after_them_fill_the_link(incident: Incident, heavy_part: str) -> None:
+def test_quick_rooms_do_not_let_the_heavy_ones_after_them_fill_the_link(
+    incident: Incident, heavy_part: str, thin_direction: concurrency.Direction
+) -> None:
     def save_heavy_rooms(part: str, gold: int) -> None:
         incident.run(incident.save_large(HEAVY_ROOMS, gold, chat_chars=HEAVY_BYTES if part == heavy_part else 0))
 
@@ -176,6 +193,7 @@ def test_quick_rooms_do_not_let_the_heavy_ones_after_them_fill_the_link(incident
     incident.node.advance(1_000)
     incident.run(incident.save(ROOMS[: -len(HEAVY_ROOMS)], gold=200))
     save_heavy_rooms("now", gold=200)
+    incident.thin_direction = thin_direction
     store = incident.node.store
     options = {"prefix": "room-", "since": since, "ignore_deleted": True}  # the search for purges needs a sandbox
     incident.run(incident.count_round_trips(store.repair("gold", refund, dry_run=True, **options)))
@@ -183,17 +201,19 @@ def test_quick_rooms_do_not_let_the_heavy_ones_after_them_fill_the_link(incident
     incident.run(incident.count_round_trips(store.undo_repair("gold")))
     assert incident.run(incident.gold()) == {200}
     oldest_rooms_bytes = concurrency.SPACES_MIN * HEAVY_BYTES
-    assert oldest_rooms_bytes / 2 < incident.peak_bytes_in_flight < oldest_rooms_bytes + concurrency.IN_FLIGHT_BYTES_MAX
+    assert incident.peak_bytes_in_flight < oldest_rooms_bytes + concurrency.BUDGET_BYTES_MIN
+    if (heavy_part, thin_direction) != ("before", "upload"):  # the earlier state is never uploaded
+        assert incident.peak_bytes_in_flight > oldest_rooms_bytes / 2
 
 
-def test_few_rooms_read_their_steps_at_a_time(incident: Incident) -> None:
-    """The size of the steps is unknown beforehand, even if a room is small at both moments."""
+def count_concurrent_requests(incident: Incident, request_type: type) -> list[int]:
+    """Returns a list that receives the number of rooms with such a request in flight, whenever another one is sent."""
     send_through_link = incident.node.send
     reading_names = set()
     reader_counts = []
 
     async def count_readers(request):
-        if not isinstance(request, requests.LogState):
+        if not isinstance(request, request_type):
             return await send_through_link(request)
         reading_names.add(request.space)
         reader_counts.append(len(reading_names))
@@ -202,7 +222,34 @@ def test_few_rooms_read_their_steps_at_a_time(incident: Incident) -> None:
         return response
 
     incident.node.send = count_readers
+    return reader_counts
+
+
+def test_few_rooms_read_their_steps_at_a_time(incident: Incident) -> None:
+    """The size of the steps is unknown beforehand, even if a room is small at both moments."""
+    reader_counts = count_concurrent_requests(incident, requests.LogState)
     incident.run(incident.count_round_trips(incident.repair(dry_run=True, exact_steps=True)))
+    assert max(reader_counts) == concurrency.SPACES_MIN
+
+
+@pytest.mark.parametrize("is_undo", [False, True])
+def test_few_rooms_search_for_rollbacks_at_a_time(incident: Incident, is_undo: bool) -> None:
+    """A small room can have a long list of snapshots."""
+
+    async def roll_back_heavy_rooms() -> None:
+        for name in HEAVY_ROOMS:
+            await (await store.space(name)).rollback(lvc=1)
+
+    store = incident.node.store
+    incident.run(roll_back_heavy_rooms())
+    incident.since = rfc3339(incident.node.wall_ms)
+    incident.node.advance(1_000)
+    incident.run(incident.save(ROOMS, gold=200))
+    if is_undo:
+        incident.run(incident.repair(ignore_deleted=True))
+    reader_counts = count_concurrent_requests(incident, requests.ListSnapshots)
+    operation = store.undo_repair("gold") if is_undo else incident.repair(dry_run=True, ignore_deleted=True)
+    incident.run(incident.count_round_trips(operation))
     assert max(reader_counts) == concurrency.SPACES_MIN
 
 
@@ -223,3 +270,24 @@ def test_records_of_earlier_repairs_are_read_concurrently(incident: Incident) ->
     for number in range(repair_count):  # a partial has no source, so no repair counts as a repetition
         incident.run(store.repair(f"old-{number}", partial(add_gold), names=ROOMS[:1], since="lvc:1"))
     assert incident.run(count_round_trips_of_dry_run()) < repair_count
+
+
+@pytest.mark.parametrize(
+    ("direction", "duration_s", "is_admitted"), [("upload", 1, True), ("download", 1, False), ("upload", 60, False)]
+)
+async def test_only_quick_transfers_in_the_same_direction_raise_the_budget(
+    direction: concurrency.Direction, duration_s: float, is_admitted: bool
+) -> None:
+    now_s = 100.0
+    size_bytes = 2 * concurrency.BUDGET_BYTES_MIN
+    limiter = concurrency.Concurrency(lambda: now_s)
+    limiter.record_round_trip(1.0)
+    async with limiter.admit("completed"):
+        limiter.record_transfer(direction, size_bytes, started_at_s=now_s - duration_s)
+    async with AsyncExitStack() as stack:
+        for name in ROOMS[: concurrency.SPACES_MIN + 1]:
+            await stack.enter_async_context(limiter.admit(name))
+        reservation = asyncio.create_task(limiter.reserve(name, size_bytes, "upload"))
+        await asyncio.sleep(0)
+        assert reservation.done() == is_admitted
+        reservation.cancel()

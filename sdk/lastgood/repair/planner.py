@@ -82,7 +82,11 @@ class RepairPlanner:
         return ChangePlan(prepare, check_rollbacks, info.uid, info.epoch, extend_history, before_lvc=before_lvc)
 
     async def _check_rollbacks(self, before_lvc: int, space: RepairHandle) -> None:
-        if not self.options.rolled_back_too and await find_rollback_targets(space, before_lvc, self.window.since.time):
+        if self.options.rolled_back_too:
+            return
+        async with self.concurrency.history_reads:
+            target_lvcs = await find_rollback_targets(space, before_lvc, self.window.since.time)
+        if target_lvcs:
             raise Leave("it was rolled back since, so its damage may be gone (--rolled-back-too repairs it)")
 
     async def _extend_history(self, history: SpaceHistory, space: RepairHandle, lvc: int, size: int) -> None:
