@@ -139,6 +139,7 @@ class HandleHistory:
         "_last_uncertain_load",
         "_late_save",
         "_latest_id",
+        "_spared_reader",
         "_version_number",
     )
 
@@ -152,6 +153,8 @@ class HandleHistory:
         self._late_save: tuple[int, int] | None = None  # the number of the last one, and the LVC that it created
         self._last_uncertain_load: UncertainLoad | None = None
         self._copy_saver: Caller | None = None  # the caller of the last save, unless that caused an event
+        # A caller, an event that does not count for it, and the last one that does.
+        self._spared_reader: tuple[Caller | None, int, int] = (None, 0, 0)
 
     def record_load(
         self,
@@ -191,10 +194,17 @@ class HandleHistory:
         event_number = self._event_number if is_loaded or default is not None else None
         self._remember(value, size_bytes, caller, event_number, default, self._uncertain_load_of(value))
 
-    def attribute_version_to_last_saver(self) -> None:
-        """Records the load of a late save as an event of its saver, so that it outdates only the objects of others."""
+    def attribute_version_to_last_saver(self, reader: Caller) -> None:
+        """Records the load of a late save as an event that outdates nothing for its saver or for this reader."""
         if self._copy_saver is not None:
+            previous_event = self._last_event_of_others(reader)
             self._record_event(self._copy_saver)
+            self._spared_reader = reader, self._event_number, previous_event
+
+    def _last_event_of_others(self, caller: Caller) -> int:
+        event_number = self._last_event_by_others if caller is self._last_caller else self._event_number
+        reader, spared_event, previous_event = self._spared_reader
+        return previous_event if caller is reader and event_number == spared_event else event_number
 
     def record_late_save(self, save_number: int, lvc: int) -> None:
         self._late_save = save_number, lvc
@@ -236,8 +246,7 @@ class HandleHistory:
     def is_outdated(self, value: object, caller: Caller) -> bool:
         """Returns whether saving `value` would certainly discard what another caller has saved or loaded since."""
         event_number, default = self._origin_of(value)
-        last_event_by_others = self._last_event_by_others if caller is self._last_caller else self._event_number
-        if event_number is None or event_number >= last_event_by_others:
+        if event_number is None or event_number >= self._last_event_of_others(caller):
             return False
         return default is None or caller() not in self._informed_callers
 

@@ -66,8 +66,9 @@ class EncodedBytes:
         is_utf8 = reads_utf8 and any(isinstance(item, bytes) and item in stored_values for _, item, _ in items)
         has_stored_dump = any(text in stored_texts for _, _, text in items)
         uses_serializer = self._uses_json_serializers and (has_stored_dump or not is_utf8)
-        characters = set("".join(stored_texts))
-        is_url_safe = not characters.isdisjoint("-_") and characters.isdisjoint("+/")
+        # Keys and other strings of the field may contain hyphens too, so only the texts of its bytes count.
+        stored_dumps = [text for _, item, text in items if isinstance(item, bytes) and text in stored_texts]
+        is_url_safe = any("-" in text or "_" in text for text in stored_dumps)
         is_standard_base64 = config.get("ser_json_bytes") == "base64" and not is_url_safe
         for path, item, text in items:
             if not isinstance(item, bytes | bytearray):

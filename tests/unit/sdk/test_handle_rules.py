@@ -286,6 +286,22 @@ async def readers_find_the_copy_of_another_task(table: Table) -> None:
     await table.save(with_order(state, "bob"))
 
 
+async def owner_checks_on_the_copy_of_its_helper(table: Table) -> None:
+    game = with_order(await table.load(), "ann")
+    await asyncio.create_task(table.cancel_save(dict(game), load_waits_s=600))
+    table._cluster.messages.clear()
+
+    async def commit_after_the_first_read() -> None:
+        while not table._cluster.messages:
+            await asyncio.sleep(0.001)
+        await table.commit()
+
+    commit = asyncio.create_task(commit_after_the_first_read())
+    await table.load()
+    await commit
+    await table.save(with_order(game, "bob"))
+
+
 async def shutdown_cancels_the_autosave_of_a_copy(table: Table) -> None:
     game = with_order(await table.load(), "ann")
     await asyncio.create_task(table.cancel_save(dict(game)))
@@ -351,6 +367,7 @@ CANCELLATION_PROGRAMS = {
     "autosave of a copy, and a reader waits": (partial(autosave, reader="waits", snapshot=dict), SAVED, ["ann", "bob"]),
     "response overtakes a reader": (autosave_whose_response_overtakes_a_reader, SAVED, ["ann", "bob"]),
     "readers find the copy of another task": (readers_find_the_copy_of_another_task, CONFLICT, ["ann"]),
+    "owner checks on the copy of its helper": (owner_checks_on_the_copy_of_its_helper, WARNED, ["ann", "bob"]),
     "shutdown cancels the autosave of a copy": (shutdown_cancels_the_autosave_of_a_copy, WARNED, ["ann", "bob"]),
     "autosave while a load waits": (autosave_while_a_load_waits, SAVED, ["ann", "bob"]),
     "autosave after a refused request": (autosave_after_a_refused_request, SAVED, ["ann", "bob"]),

@@ -200,6 +200,13 @@ def test_base64_setting_keeps_the_stored_alphabet(encode):
     assert saved == as_json({"keys": [encode(OLD), encode(NEW)]})
 
 
+def test_hyphen_in_a_key_does_not_select_the_url_safe_alphabet():
+    config = {"ser_json_bytes": "base64", "val_json_bytes": "base64"}
+    model = create_model("User", keys=(dict[str, bytes], ...), __config__=config)
+    saved = change(as_json({"keys": {"my-phone": base64(b"key")}}), model, lambda user: user.keys.update(new=NEW))
+    assert saved == as_json({"keys": {"my-phone": base64(b"key"), "new": base64(NEW)}})
+
+
 def test_bytes_without_a_serializer_join_a_field_that_stores_them_as_text():
     model = create_model("User", keys=(list[tuple[Base64Bytes, bytes]], ...))
     saved = change(as_json({"keys": [[base64(OLD), "a"]]}), model, lambda user: user.keys.append((NEW, b"c")))
