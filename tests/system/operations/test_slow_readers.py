@@ -65,7 +65,10 @@ def prefix(store):
 @contextmanager
 def behind_full_pipe(user, *words, streams=("stdout", "stderr"), free_bytes=0):
     pipe = FullPipe(free_bytes)
-    with pipe.reader, user.start(*words, **dict.fromkeys(streams, pipe.write_fd)) as process:
+    inherited_handler = signal.signal(signal.SIGHUP, signal.SIG_DFL)  # The tests may run under `nohup`.
+    process = user.start(*words, **dict.fromkeys(streams, pipe.write_fd))
+    signal.signal(signal.SIGHUP, inherited_handler)
+    with pipe.reader, process:
         os.close(pipe.write_fd)
         try:
             yield process, pipe
