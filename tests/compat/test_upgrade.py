@@ -34,6 +34,7 @@ from tests.compat.releases import (
 )
 from tests.compat.stored import compare, opened
 from tests.system.contract_client import Client
+from tests.system.users import wait_until_journals_are_compacted
 from tests.tiers import slow_except
 from tests.waiting import PATIENT, until
 
@@ -110,6 +111,7 @@ def test_snapshot_transfer_works_between_released_and_current_nodes(release: str
         for sender, receiver, receiving_cluster in (("n1", "n3", new), ("n3", "n2", old)):
             lead(old, sender)
             old.stop([receiver])
+            missed_index = store.cluster().commit_index
             for _ in range(48):
                 lvc = rooms[0].write(0, content := os.urandom(64 << 10)).lvc
             rooms[0].write(0, b"later")
@@ -117,6 +119,7 @@ def test_snapshot_transfer_works_between_released_and_current_nodes(release: str
             for room, game in [*zip(rooms[1:], games, strict=True)] * 3:
                 state = deepcopy(game.step())
                 saved[room.name, room.save(state).lvc] = state
+            wait_until_journals_are_compacted([node.http for node in old.nodes if node.id != receiver], missed_index)
             receiving_cluster.start([receiver])
             receiving_cluster.wait_ready(node_ids=[receiver], installed=True)
             with lastgood.sync.connect(old.node(receiver).http) as there:

@@ -89,6 +89,14 @@ def metric(url: str, name: str, trust: Any = NO_CLIENT_SECRETS) -> float:
     return float(samples[f"lastgood_{name}"])
 
 
+def wait_until_journals_are_compacted(urls: Sequence[str], index: float, trust: Any = NO_CLIENT_SECRETS) -> None:
+    """Waits until a member whose log ends at `index` can catch up with these nodes only by a snapshot transfer."""
+    until(
+        lambda: all(metric(url, "journal_first_index", trust) > index + 1 for url in urls),
+        f"a journal still has the entries after index {index:g}",
+    )
+
+
 def make_leader(store: lastgood.sync.Store, node_id: str) -> None:
     """Waits until that node has taken over. The leader abandons a transfer that takes longer than a second."""
 

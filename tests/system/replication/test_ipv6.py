@@ -9,6 +9,7 @@ import pytest
 
 import lastgood
 from lastgood_server.tools.local import LocalCluster
+from tests.system.users import wait_until_journals_are_compacted
 from tests.waiting import PATIENT
 
 pytestmark = pytest.mark.cluster
@@ -28,8 +29,10 @@ def test_requests_replication_and_snapshot_transfers_work_over_ipv6(tmp_path: Pa
     ):
         room = store.space("s", create=True)
         cluster.stop(["n3"])
+        missed_index = store.cluster().commit_index
         for number in range(8):
             room.write(number << 17, bytes([number]) * (1 << 17))
+        wait_until_journals_are_compacted([cluster.node("n1").http, cluster.node("n2").http], missed_index)
         cluster.start(["n3"])
         cluster.wait_ready(installed=True)
         with lastgood.sync.connect(cluster.node("n3").http) as third:
