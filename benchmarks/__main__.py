@@ -4,7 +4,7 @@ very many spaces, `… service` the same on three nodes, `… soak` an hour unde
 rooms that come and go, `… past` reads of old changes, `… backups` backups of many rooms, `… history_copy` the copy
 of an archive to a new member, `… batches` batch saves and listings, `… live_rollback` a rollback of busy rooms,
 `… cluster_save` saves of a whole cluster, `… incident` the repair of 10,000 live rooms, `… memory` the memory
-of a node."""
+of a node, `… disk_writes` the bytes that it writes per save."""
 
 from __future__ import annotations
 
@@ -48,6 +48,7 @@ ASKED_FOR = {
     "repair": "benchmarks.rollbacks.repair",
     "incident": "benchmarks.rollbacks.incident",
     "transfer": "benchmarks.transfer",
+    "disk_writes": "benchmarks.scale.disk_writes",
     "hotupdate": "benchmarks.extensions.hotupdate",
     "memento": "benchmarks.states.memento",
     "memory": "benchmarks.scale.memory",

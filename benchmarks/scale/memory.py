@@ -24,6 +24,7 @@ SPACE_COUNT: Final = 10_000  # few enough that the node keeps all of them as obj
 ROOM_COUNT: Final = 300
 SNAPSHOTS_PER_ROOM: Final = 128
 TINY_CHANGE_COUNT: Final = 150_000
+CATCH_UP_S: Final = 30
 UNDO_BYTES: Final = 256 * MIB  # the default of `undo_bytes_total`
 
 
@@ -103,6 +104,26 @@ async def undo_log(node: Node, change_bytes: int) -> None:
     await node.report_growth(f"full_undo_log_of_{change_bytes}_byte_changes")
 
 
+async def archive_backlog(node: Node, room_count: int, change_bytes: int, total_bytes: int) -> None:
+    """Writes faster than the archive records, and reports the highest growth until the archive has caught up."""
+    rooms = (await node.create_rooms())[:room_count]
+    start_bytes = process_memory(node.pid).private_bytes
+
+    async def write_and_wait() -> None:
+        numbers = range(total_bytes // change_bytes)
+        await for_each(numbers, lambda number: rooms[number % room_count].write(0, os.urandom(change_bytes)))
+        await asyncio.sleep(CATCH_UP_S)
+
+    peak_bytes = start_bytes
+    writing = asyncio.create_task(write_and_wait())
+    while not writing.done():
+        peak_bytes = max(peak_bytes, process_memory(node.pid).private_bytes)
+        await asyncio.sleep(0.02)
+    await writing
+    name = f"peak_with_backlog_of_{change_bytes}_byte_changes_in_{room_count}_spaces"
+    node.report.add(name, [(peak_bytes - start_bytes) / MIB], "MiB")
+
+
 async def tiny_changes(node: Node) -> None:
     """The first round fills the buffers that do not depend on the number of retained changes."""
     rooms = await node.create_rooms()
@@ -138,6 +159,9 @@ PARTS: Final[dict[str, Callable[[Node], Awaitable[None]]]] = {
     "snapshots": snapshots,
     "undo_log_large": lambda node: undo_log(node, 4_096),
     "undo_log_small": lambda node: undo_log(node, 512),
+    "backlog_large": lambda node: archive_backlog(node, ROOM_COUNT, 4_096, 2 * UNDO_BYTES),
+    "backlog_small": lambda node: archive_backlog(node, ROOM_COUNT, 512, UNDO_BYTES * 5 // 4),
+    "backlog_of_one_space": lambda node: archive_backlog(node, 1, 100_000, 240 * MIB),
     "tiny_changes": tiny_changes,
     "load_cache": load_cache,
     "sandboxes": sandboxes,

@@ -215,6 +215,9 @@ class SimFile:
             raise OSError(errno.ENOMEM, os.strerror(errno.ENOMEM), self.path)
         return self._inode.map()[:nbytes]
 
+    def store(self, mapping: memoryview, offset: int, buffer: bytes | bytearray | memoryview) -> None:
+        mapping[offset : offset + len(buffer)] = buffer
+
     def close(self) -> None:
         self._closed = True
 

@@ -190,7 +190,7 @@ class Reverter:
                 leaf.slot_of[page & 255] = space.heap.alloc()
                 space.heap.release_slot(old_slot)
             start = touch_page(copy, leaf, page, copy.lvc, []) * space.page_size
-            space.heap.view[start : start + space.page_size] = block
+            space.heap.write(start, block)
         if replacement.size < space.size:
             try:
                 for _ in check_pages(copy, Tx(space.name, [], size=replacement.size), []):

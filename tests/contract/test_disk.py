@@ -76,6 +76,19 @@ def test_mapping_and_file_stay_coherent(disk, folder):
     assert bytes(first[10:13]) == b"axc"  # a mapping outlives its descriptor
 
 
+def test_store_has_the_effect_of_an_assignment(disk, folder):
+    file = disk.open(f"{folder}/a", create=True)
+    file.fallocate(12288)
+    view = file.map(12288)
+    file.store(view, 4094, b"a\0bc")
+    file.store(view, 9000, view[4094:4098])
+    file.store(view, 12288, b"")
+    assert bytes(view[4094:4098]) == file.pread(4, 9000) == b"a\0bc" and file.size() == 12288
+    file.close()  # The system call now fails, which must not leave the caller with half a change.
+    file.store(view, 0, b"d")
+    assert bytes(view[:1]) == b"d"
+
+
 def test_write_back_preserves_content_and_size(disk, folder):
     file = disk.open(f"{folder}/a", create=True)
     file.fallocate(12288)
