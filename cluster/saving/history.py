@@ -29,7 +29,6 @@ from lastgood_server.node.archive.sampling import DiskBudget, SamplesDatabase
 from lastgood_server.node.archive.store import ChainHead
 
 POLL_INTERVAL_S: Final = 0.05
-COLLECTED_BYTES_MAX: Final = 48 << 20  # of undo records in one pass over the undo log
 
 T = TypeVar("T")
 
@@ -50,7 +49,6 @@ class HistoryCopy:
         self._archivist = make_standalone_archivist(system, directory, storage, limits)
         self._archive = self._archivist.archive
         self._archivist.recorder.leaves_incomplete_as_gaps = True
-        self._archivist.recorder.collected_bytes_max = COLLECTED_BYTES_MAX
         self._limits = limits
         self._machine = storage.machine
         self._filler = GapFiller(

@@ -44,6 +44,28 @@ async def test_every_state_up_to_256_kib_is_kept_however_much_is_written(cluster
         await assert_has_everything(members, member)
 
 
+async def test_backlog_is_archived_in_few_passes_of_limited_memory(cluster_of, monkeypatch):
+    """A space that alone exceeds the limit of a pass keeps its changes, and does not multiply the passes."""
+    members = cluster_of({f"room-{number}": 5_000 for number in range(64)}, count=1)
+    (member,) = members.all
+    await members.wait(70)
+    monkeypatch.setattr(records, "PASS_BYTES_MAX", 300_000)
+    held_by_pass = {}
+    records_between = records.RecordCollector.records_between
+
+    def measure(collector, first_uid, last_uid):
+        held_by_pass[collector.first_uid] = len(collector.uids()), collector._nbytes
+        return records_between(collector, first_uid, last_uid)
+
+    monkeypatch.setattr(records.RecordCollector, "records_between", measure)
+    for name in [*members.sizes, *["room-31"] * 100]:
+        members.change(Tx(name, [(0, members.rng.randbytes(5_000))]))
+    await member.archivist.recorder.end_period()
+    assert [space_count for space_count, nbytes in held_by_pass.values() if nbytes > 300_000] == [1]
+    assert len(held_by_pass) == 3
+    await assert_has_everything(members, member)
+
+
 async def test_room_that_changes_little_does_not_store_its_state_every_minute(cluster_of):
     members = cluster_of({"room": 100_000}, count=1)
     (member,) = members.all

@@ -12,7 +12,6 @@ import pytest
 
 from lastgood_server.cluster.archive import recorder
 from lastgood_server.cluster.archive.peers import PeerHistory
-from lastgood_server.cluster.saving import history as history_module
 from lastgood_server.cluster.saving.history import HistoryCopy
 from lastgood_server.cluster.system import real_system
 from lastgood_server.cluster.transfer.rate_limit import TokenBucket
@@ -117,7 +116,7 @@ async def test_run_does_not_thin_what_it_has_added(members, tmp_path):
 
 async def test_undo_log_is_archived_in_passes_of_limited_memory(members, tmp_path, monkeypatch):
     await play(members, 6)
-    monkeypatch.setattr(history_module, "COLLECTED_BYTES_MAX", MIB)
+    monkeypatch.setattr(records, "PASS_BYTES_MAX", MIB)
     collected_bytes = []
     records_between = records.RecordCollector.records_between
 
@@ -133,7 +132,7 @@ async def test_undo_log_is_archived_in_passes_of_limited_memory(members, tmp_pat
 
 
 async def test_single_space_may_exceed_the_memory_of_a_pass(members, tmp_path, monkeypatch):
-    monkeypatch.setattr(history_module, "COLLECTED_BYTES_MAX", 30_000)
+    monkeypatch.setattr(records, "PASS_BYTES_MAX", 30_000)
     await play(members, 3)
     source = members.all[0]
     await source.archivist.recorder.end_period()
