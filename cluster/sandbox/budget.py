@@ -4,6 +4,9 @@ The kernel must never have to enforce the group's limit, because Kubernetes then
 therefore runs with a *grant*, which its process cannot exceed. The need of a task is unknown in advance, so it starts
 with part of the free memory, and is restarted with a larger `Share` if that is not enough.
 
+Free swap space counts as free memory. The soft limit, `memory.high`, applies only to large tasks, and only if the
+group cannot swap: the kernel would then stall the whole node.
+
 Without a limit, there are no grants and no task waits.
 """
 
@@ -12,13 +15,20 @@ from __future__ import annotations
 import asyncio
 import subprocess
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from enum import Enum, IntEnum, auto
 from typing import Final, NamedTuple
 from weakref import WeakSet
 
-from lastgood_server.cluster.telemetry.memory_usage import ControlGroup, control_groups, memory_limits, process_memory
+from lastgood_server.cluster.telemetry.logs import get_log
+from lastgood_server.cluster.telemetry.memory_usage import (
+    MemoryLimit,
+    control_groups,
+    free_swap_bytes,
+    memory_limits,
+    process_memory,
+)
 
 # The headroom is never granted. It is for the growth of the node during a task, and for the cached pages of its code.
 HEADROOM_BYTES_MIN: Final = 16 << 20
@@ -26,9 +36,13 @@ HEADROOM_DIVISOR: Final = 32  # this fraction of the limit is added to the minim
 START_BYTES: Final = 24 << 20  # a process needs about this much before its first task
 TASK_BYTES_MIN: Final = 8 << 20
 SHORT_TASK_RESERVE_BYTES: Final = START_BYTES + TASK_BYTES_MIN
+# The input of a small task. A save of 256 KiB also reads the stored state, whose pages may be half empty.
+SMALL_TASK_BYTES_MAX: Final = 1 << 20
 WAIT_S_MAX: Final = 20.0
 REVIEW_INTERVAL_S: Final = 0.1
 LIMITS_CACHE_S: Final = 1.0  # a limit can change while the node is running
+
+_log: Final = get_log("cluster.sandbox")
 
 
 class Workload(IntEnum):
@@ -52,6 +66,7 @@ class Usage(NamedTuple):
 
     limit_bytes: int
     used_bytes: int
+    free_swap_bytes: int
 
     @property
     def headroom_bytes(self) -> int:
@@ -60,7 +75,7 @@ class Usage(NamedTuple):
     @property
     def free_bytes(self) -> int:
         """The memory that may be granted. It is negative if part of the headroom is in use."""
-        return self.limit_bytes - self.headroom_bytes - self.used_bytes
+        return self.limit_bytes + self.free_swap_bytes - self.headroom_bytes - self.used_bytes
 
 
 @dataclass(eq=False)
@@ -73,6 +88,7 @@ class Account:
     process: subprocess.Popen[bytes] | None = None
     granted_bytes: int | None = None  # the size to which the process may grow
     has_task: bool = False  # ending the process would interrupt a task
+    is_small: bool = False  # the soft limit does not apply to its current or last task
     was_evicted: bool = False  # the budget has killed the process during its task
 
     @property
@@ -99,7 +115,9 @@ class SandboxBudget:
         self.wait_s_max = wait_s_max
         self._root = root
         self._waiting: list[_Request] = []
-        self._limits: dict[ControlGroup, int] = {}
+        self._limits: list[MemoryLimit] = []
+        self._may_swap = False
+        self._was_exhausted = False
         self._limits_expire_s = 0.0
         self._review_timer: asyncio.TimerHandle | None = None
 
@@ -113,12 +131,26 @@ class SandboxBudget:
 
     def limit_bytes(self) -> int | None:
         """Returns the lowest limit of the node's control groups, or None if there is none."""
-        return min(self._current_limits().values(), default=None)
+        return min((limit.nbytes for limit in self._current_limits()), default=None)
 
-    def total_bytes(self) -> int:
-        """Returns the memory that the limit leaves for all sandboxes together, or 0 if there is no limit."""
-        usage = self._usage()
-        return 0 if usage is None else max(0, usage.free_bytes + self.used_bytes())
+    def report_shortage(self, *, is_small: bool) -> str:
+        """Logs that a request was refused for lack of memory, and returns the detail of the error."""
+        usage = self._usage(self._limits_for(is_small=is_small)) or Usage(0, 0, 0)
+        free_bytes = max(0, usage.free_bytes + self.used_bytes())
+        _log.warning("sandbox.memory_limit", limit_bytes=usage.limit_bytes, free_bytes=free_bytes)
+        return (
+            f"the node's memory limit of {usage.limit_bytes >> 20} MiB leaves {free_bytes >> 20} MiB free, "
+            "which is too little for this request; raise the limit"
+        )
+
+    def check_exhaustion(self) -> bool:
+        """Returns whether not even the smallest sandbox fits. Logs a warning when that becomes the case."""
+        usage = self._usage(self._limits_for(is_small=True))
+        is_exhausted = usage is not None and usage.free_bytes + self.used_bytes() < START_BYTES
+        if usage is not None and is_exhausted and not self._was_exhausted:
+            _log.warning("sandbox.no_memory", limit_bytes=usage.limit_bytes, used_bytes=usage.used_bytes)
+        self._was_exhausted = is_exhausted
+        return is_exhausted
 
     def oom_kill_count(self) -> int:
         """Returns a number that increases whenever the kernel kills a process of the group for lack of memory."""
@@ -151,35 +183,46 @@ class SandboxBudget:
         if self._waiting:
             self._review()
 
-    def make_room(self, nbytes: int) -> bool:
+    def make_room(self, nbytes: int, *, is_small: bool = False) -> bool:
         """Ends sandbox processes as necessary, so that the node itself can allocate `nbytes`.
 
         Returns False if the node would come too close to the limit even without any sandbox.
         """
-        usage = self._usage()
+        soft_limits = [limit for limit in self._limits_for(is_small=is_small) if limit.is_soft]
+        large_accounts = [account for account in self.accounts if not account.is_small]
+        is_within_hard_limits = self._make_room_within(self._limits_for(is_small=True), nbytes, [*self.accounts])
+        return is_within_hard_limits and self._make_room_within(soft_limits, nbytes, large_accounts)
+
+    def _make_room_within(self, limits: Iterable[MemoryLimit], nbytes: int, evictable: list[Account]) -> bool:
+        usage = self._usage(limits)
         if usage is None:
             return True
         missing_bytes = nbytes - usage.free_bytes - usage.headroom_bytes // 2
         if missing_bytes <= 0:
             return True
-        if nbytes and missing_bytes > self.used_bytes():
+        if nbytes and missing_bytes > sum(account.used_bytes for account in evictable):
             return False
-        for account in sorted(self.accounts, key=lambda account: (account.has_task, -account.used_bytes)):
+        for account in sorted(evictable, key=lambda account: (account.has_task, -account.used_bytes)):
             if missing_bytes > 0 and account.process is not None:
                 missing_bytes -= account.used_bytes
                 _evict(account, account.process)
         return missing_bytes <= 0
 
-    def _current_limits(self) -> dict[ControlGroup, int]:
+    def _current_limits(self) -> list[MemoryLimit]:
         if time.monotonic() >= self._limits_expire_s:
-            self._limits = memory_limits(self._root)
+            limits = memory_limits(self._root)
+            self._may_swap = bool(limits) and free_swap_bytes(self._root) > 0
+            self._limits = [limit for limit in limits if not (limit.is_soft and self._may_swap)]
             self._limits_expire_s = time.monotonic() + LIMITS_CACHE_S
         return self._limits
 
-    def _usage(self) -> Usage | None:
+    def _limits_for(self, *, is_small: bool) -> list[MemoryLimit]:
+        return [limit for limit in self._current_limits() if not (limit.is_soft and is_small)]
+
+    def _usage(self, limits: Iterable[MemoryLimit]) -> Usage | None:
+        swap_bytes = free_swap_bytes(self._root) if self._may_swap else 0
         usages = [
-            Usage(limit_bytes, group.unreclaimable_bytes() or self.node_bytes())
-            for group, limit_bytes in self._current_limits().items()
+            Usage(limit.nbytes, limit.group.unreclaimable_bytes() or self.node_bytes(), swap_bytes) for limit in limits
         ]
         return min(usages, key=lambda usage: usage.free_bytes, default=None)
 
@@ -216,7 +259,7 @@ class SandboxBudget:
         if account.workload is Workload.BACKGROUND:
             wanted_bytes += self._short_task_bytes()
         available_bytes = self._stop_idle_processes(wanted_bytes, keep=account)
-        if available_bytes is None:  # the limit has been removed
+        if available_bytes is None:  # no limit applies to this task
             return True
         if available_bytes < wanted_bytes and not is_alone:
             return False
@@ -240,16 +283,16 @@ class SandboxBudget:
         idle_accounts = [account for account in self.accounts if account.is_idle and account is not keep]
         idle_accounts.sort(key=lambda account: account.workload)
         while True:
-            available_bytes = self.available_bytes()
+            available_bytes = self.available_bytes(is_small=keep.is_small)
             if available_bytes is None or available_bytes >= wanted_bytes or not idle_accounts:
                 return available_bytes
             idle_accounts.pop().stop()
 
-    def available_bytes(self) -> int | None:
+    def available_bytes(self, *, is_small: bool = False) -> int | None:
         """Returns the free memory that has not been granted, or None if there is no limit."""
         # The processes are measured before the group, so that concurrent growth is counted twice instead of missed.
         unused_bytes = sum(max(0, (account.granted_bytes or 0) - account.used_bytes) for account in self._running())
-        usage = self._usage()
+        usage = self._usage(self._limits_for(is_small=is_small))
         return None if usage is None else usage.free_bytes - unused_bytes
 
 

@@ -9,6 +9,7 @@ from typing import Final, NamedTuple
 
 PAGE_BYTES: Final = os.sysconf("SC_PAGE_SIZE")
 PHYSICAL_BYTES: Final = os.sysconf("SC_PHYS_PAGES") * PAGE_BYTES
+UNLIMITED: Final = 1 << 63
 
 
 class ProcessMemory(NamedTuple):
@@ -48,6 +49,13 @@ _V2: Final = _Interface(
 )
 
 
+def _read_number(path: Path, default: int = UNLIMITED) -> int:
+    try:
+        return int(path.read_bytes())
+    except (OSError, ValueError):  # there is no such file, or it says `max`
+        return default
+
+
 @dataclass(frozen=True)
 class ControlGroup:
     """A control group that contains this process, directly or through a descendant."""
@@ -55,13 +63,29 @@ class ControlGroup:
     directory: Path
     interface: _Interface
 
-    def limit_bytes(self) -> int | None:
-        """Returns the memory limit, or None if there is none below the size of the physical memory."""
-        try:
-            limit_bytes = int((self.directory / self.interface.limit_file).read_bytes())
-        except (OSError, ValueError):  # there is no such file, or it says `max`
-            return None
-        return limit_bytes if limit_bytes < PHYSICAL_BYTES else None
+    def limit_bytes(self) -> int:
+        """Returns the size at which the kernel kills a process, or UNLIMITED."""
+        return self._read_limit(self.interface.limit_file, "hierarchical_memory_limit")
+
+    def free_swap_bytes(self) -> int:
+        """Returns how much more swap space the group's own limit allows it to use."""
+        if self.interface is _V2:
+            used_bytes = _read_number(self.directory / "memory.swap.current", default=0)
+            return _read_number(self.directory / "memory.swap.max") - used_bytes
+        memory_and_swap_bytes = self._read_limit("memory.memsw.limit_in_bytes", "hierarchical_memsw_limit")
+        if memory_and_swap_bytes >= UNLIMITED // 2:  # the kernel rounds its value for "unlimited"
+            return UNLIMITED
+        used_bytes = int(self._read_counters("memory.stat").get("total_swap", 0))
+        return memory_and_swap_bytes - self.limit_bytes() - used_bytes
+
+    def _read_limit(self, file_name: str, inherited_key: str) -> int:
+        """Reads a limit. In version 1, it includes the limits of the ancestors that a container cannot see."""
+        limit_bytes = _read_number(self.directory / file_name)
+        is_parent_visible = (self.directory.parent / file_name).exists()
+        is_root = (self.directory / "release_agent").exists()
+        if self.interface is _V2 or is_parent_visible or is_root:  # old kernels are slow to sum up a large group
+            return limit_bytes
+        return min(limit_bytes, int(self._read_counters("memory.stat").get(inherited_key, UNLIMITED)))
 
     def unreclaimable_bytes(self) -> int:
         """Returns the memory of all processes in the group, excluding the page cache. It is 0 if it is unknown."""
@@ -98,6 +122,34 @@ def control_groups(root: str = "/") -> list[ControlGroup]:
     return groups
 
 
-def memory_limits(root: str = "/") -> dict[ControlGroup, int]:
-    """Returns the limit in bytes of each control group that limits the memory of this process."""
-    return {group: limit_bytes for group in control_groups(root) if (limit_bytes := group.limit_bytes()) is not None}
+class MemoryLimit(NamedTuple):
+    """A limit of a control group."""
+
+    group: ControlGroup
+    nbytes: int
+    is_soft: bool  # It is `memory.high`, above which the kernel swaps or stalls processes, but kills none.
+
+
+def memory_limits(root: str = "/") -> list[MemoryLimit]:
+    """Returns the limits on the memory of this process that are below the size of the physical memory."""
+    limits = []
+    for group in control_groups(root):
+        limits.append(MemoryLimit(group, group.limit_bytes(), is_soft=False))
+        limits.append(MemoryLimit(group, _read_number(group.directory / "memory.high"), is_soft=True))
+    return [limit for limit in limits if limit.nbytes < PHYSICAL_BYTES]
+
+
+def free_swap_bytes(root: str = "/") -> int:
+    """Returns how much more memory the kernel may move to swap space when a group of this process is full."""
+    try:
+        meminfo_words = Path(root, "proc/meminfo").read_text(encoding="ascii").split()
+        free_bytes = int(meminfo_words[meminfo_words.index("SwapFree:") + 1]) << 10
+    except (OSError, ValueError):
+        return 0
+    groups = control_groups(root)
+    swappiness = _read_number(Path(root, "proc/sys/vm/swappiness"))
+    for group in reversed(groups):  # in version 1, the innermost group decides
+        swappiness = _read_number(group.directory / "memory.swappiness", default=swappiness)
+    if swappiness == 0:
+        return 0
+    return max(0, min([free_bytes, *(group.free_swap_bytes() for group in groups)]))

@@ -11,7 +11,7 @@ from typing import Final
 import msgspec
 
 from lastgood_server.cluster.answer import ProblemError
-from lastgood_server.cluster.sandbox.budget import Workload
+from lastgood_server.cluster.sandbox.budget import SMALL_TASK_BYTES_MAX, Workload
 from lastgood_server.cluster.sandbox.process import UNAVAILABLE, Sandbox, SandboxResponse, SandboxTaskError
 from lastgood_server.cluster.sandbox.states import Task, TaskBatch
 from lastgood_server.cluster.service.admission import current_admission
@@ -120,7 +120,7 @@ class Decoders:
     async def do(self, task: Task, nbytes: int) -> bytes:
         """Executes a task whose states total `nbytes`. Raises SandboxTaskError."""
         if nbytes > SHORT_TASK_BYTES_MAX:
-            return await self._long_task_process.do(task)
+            return await self._long_task_process.do(task, is_small=nbytes <= SMALL_TASK_BYTES_MAX)
         future: asyncio.Future[SandboxResponse] = asyncio.get_running_loop().create_future()
         self._waiting.append((task, nbytes, future))
         self._waiting_bytes += nbytes
@@ -148,7 +148,7 @@ class Decoders:
 
 async def _send_batch(process: Sandbox, tasks: list[Task]) -> list[SandboxResponse]:
     try:
-        return _decode_results(await process.do(TaskBatch(tasks)))
+        return _decode_results(await process.do(TaskBatch(tasks), is_small=True))
     except SandboxTaskError as refusal:
         if len(tasks) == 1 or refusal.code in (UNAVAILABLE, "rate_limited"):
             return [SandboxResponse(refusal.code, str(refusal).encode())] * len(tasks)

@@ -241,8 +241,96 @@ async def test_node_refuses_to_load_what_cannot_fit(container: Container) -> Non
     ids=["v2", "v1"],
 )
 def test_budget_follows_the_tightest_group_and_ignores_the_page_cache(tmp_path: Path, own_group, files) -> None:
-    contents = {"proc/self/cgroup": own_group} | {f"sys/fs/cgroup/{name}": text for name, text in files.items()}
+    assert budget_of(tmp_path, own_group, files).available_bytes() == 200 * MIB
+
+
+def budget_of(root: Path, own_group: str, files: dict, *, swap_mib: int = 0, swappiness: int = 60) -> SandboxBudget:
+    contents = {f"sys/fs/cgroup/{name}": text for name, text in files.items()} | {
+        "proc/self/cgroup": own_group,
+        "proc/meminfo": f"SwapTotal: 9999999 kB\nSwapFree: {swap_mib << 10} kB",
+        "proc/sys/vm/swappiness": swappiness,
+    }
     for name, text in contents.items():
-        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
-        (tmp_path / name).write_text(f"{text}\n")
-    assert SandboxBudget(str(tmp_path)).available_bytes() == 200 * MIB
+        (root / name).parent.mkdir(parents=True, exist_ok=True)
+        (root / name).write_text(f"{text}\n")
+    return SandboxBudget(str(root))
+
+
+V1_UNLIMITED = 9223372036854771712
+V1_STAT = f"total_rss {280 * MIB}\ntotal_swap {28 * MIB}\n"
+V1_GROUP = {"memory/memory.limit_in_bytes": 512 * MIB, "memory/memory.stat": V1_STAT}
+V2_GROUP = {"pod/memory.max": 512 * MIB, "pod/memory.stat": f"anon {280 * MIB}", "pod/memory.swap.current": 28 * MIB}
+
+
+@pytest.mark.parametrize(
+    ("files", "swappiness", "swap_mib"),
+    [
+        ({}, 60, 1_000),
+        ({}, 0, 0),
+        ({"pod/memory.swap.max": 128 * MIB}, 60, 100),
+        ({"pod/memory.swap.max": 4_096 * MIB}, 60, 1_000),
+        ({"pod/memory.swap.max": 10 * MIB}, 60, 0),
+        ({"pod/memory.swap.max": "max", "pod/node/memory.swap.max": 0}, 60, 0),
+    ],
+)
+def test_swap_counts_as_far_as_a_group_of_version_2_may_use_it(tmp_path: Path, files, swappiness, swap_mib) -> None:
+    budget = budget_of(tmp_path, "0::/pod/node", V2_GROUP | files, swap_mib=1_000, swappiness=swappiness)
+    assert budget.available_bytes() == (200 + swap_mib) * MIB
+
+
+@pytest.mark.parametrize(
+    ("files", "swappiness", "swap_mib"),
+    [
+        ({"memory/memory.memsw.limit_in_bytes": V1_UNLIMITED}, 60, 1_000),
+        ({"memory/memory.swappiness": 0}, 60, 0),
+        ({"memory/memory.swappiness": 10}, 0, 1_000),
+        ({"memory/memory.memsw.limit_in_bytes": 640 * MIB}, 60, 100),
+        ({"memory/memory.memsw.limit_in_bytes": 512 * MIB}, 60, 0),
+        ({"memory/memory.stat": f"{V1_STAT}hierarchical_memsw_limit {640 * MIB}"}, 60, 100),
+    ],
+)
+def test_swap_counts_as_far_as_a_group_of_version_1_may_use_it(tmp_path: Path, files, swappiness, swap_mib) -> None:
+    budget = budget_of(tmp_path, "4:memory:/docker/1", V1_GROUP | files, swap_mib=1_000, swappiness=swappiness)
+    assert budget.available_bytes() == (200 + swap_mib) * MIB
+
+
+def test_limit_of_a_hidden_parent_applies(tmp_path: Path) -> None:
+    files = {
+        "memory/memory.limit_in_bytes": V1_UNLIMITED,
+        "memory/memory.stat": f"{V1_STAT}hierarchical_memory_limit {512 * MIB}",
+    }
+    assert budget_of(tmp_path, "4:memory:/ecs/task/node", files).available_bytes() == 200 * MIB
+
+
+def test_soft_limit_does_not_apply_while_the_group_may_swap(tmp_path: Path) -> None:
+    files = {"memory.high": 512 * MIB, "memory.stat": f"anon {280 * MIB}"}
+    assert budget_of(tmp_path, "0::/", files).available_bytes() == 200 * MIB
+    assert budget_of(tmp_path, "0::/", files, swap_mib=1).available_bytes() is None
+
+
+@pytest.mark.parametrize("hard_limit", [2_048 * MIB, "max"])
+async def test_soft_limit_refuses_only_large_tasks(container: Container, hard_limit) -> None:
+    (container.group / "memory.high").write_text(f"{512 * MIB}\n")
+    (container.group / "memory.max").write_text(f"{hard_limit}\n")
+    sandbox = container.sandbox(Workload.LONG)
+    with pytest.raises(SandboxTaskError, match="memory limit of 512 MiB leaves 200 MiB free"):
+        await sandbox.do(Allocate(200))
+
+    container.node_bytes = 600 * MIB
+    assert not container.budget.check_exhaustion()
+    assert container.budget.make_room(MIB, is_small=True)
+
+    async def load_a_large_state() -> bytes:
+        assert not container.budget.make_room(MIB)
+        container.budget.make_room(0)
+        return b""
+
+    assert await sandbox.do(Allocate(5, calls_node=True), load_a_large_state, is_small=True) == b"done"
+
+
+async def test_lack_of_memory_for_any_sandbox_is_logged_once(container: Container, capsys) -> None:
+    await container.sandbox(Workload.SHORT).do(Allocate(1))
+    for node_mib, is_exhausted in ((450, False), (460, True), (470, True), (280, False)):
+        container.node_bytes = node_mib * MIB
+        assert container.budget.check_exhaustion() == is_exhausted
+    assert capsys.readouterr().err.count("sandbox.no_memory") == 1

@@ -20,7 +20,7 @@ LOOKALIKES = [
     [{1}, frozenset({1}), (1,), (1.0,), [1], [True]],
     [1 << 70, float(1 << 70)],
     [float("nan"), "nan"],
-    [datetime(2027, 1, 1, tzinfo=UTC), datetime(2027, 1, 1)],  # noqa: DTZ001
+    [datetime(2027, 1, 1, tzinfo=UTC), datetime(2027, 1, 1)],
     [{"a": 1, "b": 1.0}, {"b": 1, "a": 1.0}, {(1, 2): 1}, {None: 1}],
 ]
 
