@@ -356,6 +356,29 @@ class Membership:
             and peer_configuration.find(self._core.settings.node_id) is not None
         )
 
+    def is_superseded(
+        self, peer: str, incarnation: str, peer_configuration: Configuration | None, *, is_at_named_address: bool
+    ) -> bool:
+        """True if a hello has a member's ID, but comes from a data directory that must not take that member's place.
+
+        `is_at_named_address` is true if this node has dialled the address that `members add` named.
+        """
+        settings = self._core.settings
+        newest = self.newer_peer_configuration
+        if newest is None or not newest.has_incarnation(settings.node_id, settings.incarnation):
+            newest = self.configuration  # a report without this data directory may come from another cluster
+        record = None if newest is None else newest.find(peer)
+        if newest is None or record is None or record.incarnation == incarnation:
+            return False
+        if peer_configuration is not None and peer_configuration.number > newest.number:
+            return False  # this node may have missed the replacement
+        if peer_configuration is not None and peer_configuration.number < newest.number:
+            is_added_again = not record.incarnation and is_at_named_address
+            return not is_added_again
+        # A node that has lost its disk may connect in order to forward requests, unless it would displace the member.
+        progress = self._core.peer(peer)
+        return progress.connection_id is not None and progress.incarnation == record.incarnation
+
     def on_peer_configuration(self, peer_configuration: Configuration | None) -> None:
         """Handles the configuration in a peer's hello or refusal. Raises SecondCluster."""
         if peer_configuration is None:
@@ -392,11 +415,19 @@ class Membership:
             peer_configuration.has_incarnation(member.id, member.incarnation) for member in configuration.members
         ):
             member_ids = ", ".join(peer_configuration.incarnations)
+            advice = (
+                "this directory holds a second cluster of that name. Move the directory away, set `join = true`, and "
+                f"replace the member: `lastgood members remove {own_id}`, then `lastgood members add {own_id} …`"
+            )
+            if reported_record.since:  # it looks the same if every member that this node knew has been replaced
+                advice = (
+                    f"this node has been replaced, or has bootstrapped a second cluster of that name. If {own_id} runs "
+                    "on another machine, leave this one stopped. Otherwise, move the directory away, set "
+                    "`join = true`, and replace the member"
+                )
             raise SecondCluster(
-                f"cluster {settings.cluster_id} has the members {member_ids}, and knows "
-                f"{own_id} by another data directory; this directory holds a second cluster of that name. Move the "
-                f"directory away, set `join = true`, and replace the member: `lastgood members remove {own_id}`, then "
-                f"`lastgood members add {own_id} …`. If this is the cluster to keep, stop the other nodes instead"
+                f"cluster {settings.cluster_id} has the members {member_ids}, and knows {own_id} by another data "
+                f"directory; {advice}. If this is the cluster to keep, stop the other nodes instead"
             )
 
     def step_down_if_ineligible(self) -> None:
@@ -425,9 +456,23 @@ class Membership:
         self._own_record = None if newest is None else newest.find(self._core.settings.node_id)
         self.lost_disk_reason = self._explain_lost_disk()
 
+    @property
+    def is_replaced(self) -> bool:
+        """True if this data directory is a member in its own log, but a newer configuration lists another one."""
+        settings = self._core.settings
+        record = self._own_record
+        if self.configuration is None or record is None or record.incarnation in ("", settings.incarnation):
+            return False
+        return self.configuration.has_incarnation(settings.node_id, settings.incarnation)
+
     def _explain_lost_disk(self) -> str | None:
         settings = self._core.settings
         record = self._own_record
+        if self.is_replaced:
+            return (
+                f"This node has been replaced: {settings.node_id} was removed from the cluster, and added again with "
+                "another data directory. This node neither votes nor serves. Stop it, and do not start it again."
+            )
         if self.rewound is not None:
             return self.rewound
         if record is None or record.incarnation in ("", settings.incarnation):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import re
 import shutil
 import time
 from pathlib import Path
@@ -16,12 +15,12 @@ from lastgood_server.chaos.clients.workload import Workload, WorkloadShape
 from lastgood_server.chaos.verdict.judge import Judge
 from lastgood_server.tools.local import LocalCluster
 from tests.system.contract_client import Client
+from tests.system.replication.member_requests import addresses, at, change, checks, patiently
 from tests.system.users import User
 from tests.waiting import until
 
 pytestmark = pytest.mark.cluster
 SMALL = {"journal_bytes_max": 256 * 1024, "segment_bytes": 64 * 1024, "checkpoint_bytes": 64 * 1024}
-NOT_NOW = re.compile("in progress|did not take over within|the leader is now")
 
 
 @pytest.fixture
@@ -33,39 +32,8 @@ def three(started) -> LocalCluster:
     return made
 
 
-def at(cluster: LocalCluster, *node_ids: str) -> Client:
-    return Client({node_id: cluster.node(node_id).http for node_id in node_ids})
-
-
-def addresses(cluster: LocalCluster, node_id: str) -> dict[str, str]:
-    node = cluster.node(node_id)
-    return {"id": node_id, "raft": node.raft, "bulk": node.bulk, "http": node.http}
-
-
 def roles(api: Client) -> dict[str, str]:
     return {node["id"]: node["role"] for node in api.good("GET", "/v1/cluster")["nodes"]}
-
-
-def patiently(api: Client, method: str, target: str, body: Any = None, statuses: list[int] | None = None) -> Any:
-    """A change as a person makes it: again while there is no leader, another one goes on, or a successor is late."""
-
-    def attempt() -> Any:
-        reply = api.ask(method, target, body)
-        if statuses is not None:
-            statuses.append(reply.status)
-        if reply.status in (503, 504) or (reply.status == 409 and NOT_NOW.search(reply.body["detail"])):
-            return None
-        return reply
-
-    return until(attempt)
-
-
-def change(api: Client, method: str, target: str, body: Any = None) -> None:
-    """Adds or removes a member. Only after an unknown outcome may a repeat find that it is done already."""
-    statuses: list[int] = []
-    reply = patiently(api, method, target, body, statuses)
-    done, already = (201, 200) if method == "POST" else (204, 404)
-    assert reply.status == done or (reply.status == already and 504 in statuses), reply
 
 
 def lead(api: Client, node_id: str) -> None:
@@ -78,14 +46,6 @@ def join(cluster: LocalCluster, api: Client, node_id: str) -> None:
     assert reply.status in (200, 201), reply
     cluster.start([node_id])
     until(lambda: roles(api).get(node_id) in ("follower", "leader"))
-
-
-def checks(cluster: LocalCluster, node_id: str) -> dict[str, Any]:
-    try:
-        reply = at(cluster, node_id).ask("GET", "/readyz")
-    except OSError:
-        return {}
-    return {check["name"]: check for check in reply.body}
 
 
 @pytest.mark.promise(of="members")

@@ -80,7 +80,51 @@ def test_node_of_a_second_cluster_halts_on_contact_with_the_first():
 def test_old_disk_of_a_replaced_member_is_not_treated_as_a_second_cluster():
     solo = follower_of_b()
     hello(solo, "b", "b-1", configuration(6, **ABC | {"a": "a-2"}))
-    assert "another data directory" in solo.core.membership.lost_disk_reason
+    reason = solo.core.membership.lost_disk_reason
+    assert "has been replaced" in reason and "members remove" not in reason
+
+
+def test_old_disk_does_not_advise_a_removal_after_all_members_were_replaced():
+    members = tuple(MemberRecord(name, f"{name}-2", since=2) for name in "abc")
+    with pytest.raises(SecondCluster, match="this node has been replaced") as raised:
+        hello(follower_of_b(), "b", "b-2", Configuration(12, members))
+    assert "members remove" not in str(raised.value)
+
+
+def is_superseded(solo, incarnation, reported, is_at_named_address=False):
+    return solo.core.membership.is_superseded("c", incarnation, reported, is_at_named_address=is_at_named_address)
+
+
+def test_member_that_missed_a_replacement_accepts_the_new_directory_and_then_refuses_the_old_one():
+    solo = follower_of_b()
+    old, new = configuration(0, **ABC), configuration(4, **ABC | {"c": "c-2"})
+    assert not is_superseded(solo, "c-1", old), "a member replaces its own connection"
+    assert not is_superseded(solo, "c-2", new)
+    hello(solo, "c", "c-2", new)
+    assert is_superseded(solo, "c-1", old) and is_superseded(solo, "c-1", old, is_at_named_address=True)
+    assert not is_superseded(solo, "c-2", old), "the new member may have only the start of the log"
+
+
+def test_empty_directory_is_refused_only_while_the_member_is_connected():
+    solo = follower_of_b()
+    assert is_superseded(solo, "c-2", None)
+    solo.core.on_disconnect("c", solo.cids["c"])
+    assert not is_superseded(solo, "c-2", None)
+
+
+def test_removed_directory_joins_only_at_the_named_address():
+    solo = follower_of_b()
+    old = configuration(0, **ABC)
+    hello(solo, "b", "b-1", configuration(2, **ABC | {"c": ""}))
+    assert is_superseded(solo, "c-1", old)
+    assert not is_superseded(solo, "c-1", old, is_at_named_address=True)
+    assert not is_superseded(solo, "c-2", None), "an empty node joins at any address"
+
+
+def test_report_from_another_cluster_supersedes_no_member():
+    solo = follower_of_b()
+    solo.core.membership.on_peer_configuration(configuration(9, b="b-7", c="c-7"))
+    assert not is_superseded(solo, "c-1", configuration(0, **ABC))
 
 
 @pytest.mark.parametrize("third", ["is down", "is to join"])
