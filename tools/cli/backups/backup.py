@@ -19,7 +19,7 @@ from lastgood_server.tools.backups.documents import Backup, BackupNotFound, Open
 from lastgood_server.tools.backups.repository import BackupList, Repository
 from lastgood_server.tools.backups.retention import RetentionRules
 from lastgood_server.tools.backups.stored_runs import all_runs
-from lastgood_server.tools.cli.argument_types import AGE, INTERVAL_TYPE, SPACE, TIME, Integer, ParsedArgument
+from lastgood_server.tools.cli.argument_types import INTERVAL_TYPE, SPACE, TIME, BackupAge, Integer, ParsedArgument
 from lastgood_server.tools.cli.backups.backup_report import with_repository
 from lastgood_server.tools.cli.backups.backup_restore import RestoreJob
 from lastgood_server.tools.cli.backups.backup_run import BackupJob, BackupPolicy, SpaceSelection
@@ -78,14 +78,14 @@ def backup() -> None:
 @click.option(
     "--keep-deleted",
     "keep_deleted_s",
-    type=AGE,
+    type=BackupAge(),
     default=None,
     help="Once a space has been deleted for this long, keep only its last backup.",
 )
 @click.option(
     "--purge-deleted",
     "purge_deleted_s",
-    type=AGE,
+    type=BackupAge(),
     default=None,
     help="Once a space has been deleted for this long, delete all its backups, including the last.",
 )

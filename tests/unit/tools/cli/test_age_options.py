@@ -1,4 +1,4 @@
-"""Options that delete data by age reject an uppercase M, which could mean months."""
+"""Options that delete data by age reject an uppercase M, which could mean months, and a number that could mean days."""
 
 import click
 import pytest
@@ -15,12 +15,30 @@ COMMANDS = [
 ]
 
 
-@pytest.mark.parametrize("command", COMMANDS)
-def test_uppercase_m_is_rejected(command):
+def parse(command, value):
     context = click.Context(cli)
     group, name, *arguments = command.split()
+    return cli.get_command(context, group).get_command(context, name).make_context(name, [*arguments, value]).params
+
+
+@pytest.mark.parametrize("command", COMMANDS)
+def test_uppercase_m_is_rejected(command):
     with pytest.raises(click.BadParameter, match=r"'6M'.*ambiguous"):
-        cli.get_command(context, group).get_command(context, name).make_context(name, [*arguments, "6M"])
+        parse(command, "6M")
+
+
+@pytest.mark.parametrize("option", ["keep", "purge"])
+def test_small_number_needs_a_unit_to_expire_backups(option):
+    command = f"backup create repo --{option}-deleted"
+    for number in ("7", "1.5", "999"):
+        with pytest.raises(click.BadParameter, match=f"has no unit; write {number}d for days or {number}s for seconds"):
+            parse(command, number)
+    ages_s = [parse(command, text)[f"{option}_deleted_s"] for text in ("7s", "7d", "1000", "604800")]
+    assert ages_s == [7, 604_800, 1_000, 604_800]
+
+
+def test_lifetime_of_a_snapshot_needs_no_unit():
+    assert parse("snapshot create room --ttl", "7")["ttl_s"] == 7
 
 
 def test_other_durations_are_accepted():
