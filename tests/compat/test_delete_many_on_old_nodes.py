@@ -21,6 +21,8 @@ async def test_only_idle_is_refused_on_released_nodes(release, tmp_path):
                 with pytest.raises(lastgood.BadRequest, match=r"release 0\.10\.0 or later"):
                     await store.delete_many(prefix="s:", idle=timedelta(milliseconds=1), dry_run=dry_run)
             assert (await store.delete_many(prefix="s:", dry_run=True)).labelled is None
+            preview = await store.delete_many(prefix="s:", where="closed != 1", dry_run=True)
+            assert (preview.deleted, preview.skipped) == (["s:open"], {"undecidable": 2})
             result = await store.delete_many(prefix="s:", where="closed = true")
             assert (result.deleted, result.skipped, result.restorable) == (["s:closed"], {"pinned": 1}, 1)
             assert [info.name async for info in store.spaces("s:")] == ["s:open", "s:pinned"]

@@ -10,10 +10,12 @@ from operator import attrgetter
 from typing import Final, TypeAlias
 
 from msgspec import UNSET, Struct
+from msgspec.structs import replace
 
 from lastgood.answers import SpaceInfo, StatePage
 from lastgood.connection.calls import LISTING_LIMIT_MAX, iterate_listing
 from lastgood.deleting.clusters import Cluster
+from lastgood.deleting.condition import skip_spelled_booleans
 from lastgood.errors import BadRequest
 from lastgood.listings import StateListing
 from lastgood.memento import exact
@@ -121,8 +123,13 @@ async def _find_matches(selection: Selection, criteria: Criteria, advance: Advan
         return page
 
     request = ListStates(prefix=criteria.prefix, where=criteria.where, limit=LISTING_LIMIT_MAX)
-    listing = StateListing(selection.cluster, request, decode_and_advance)
-    etags = {row.space: row.etag async for row in listing}
+    narrowed_request = replace(request, where=skip_spelled_booleans(criteria.where or ""))
+    listing = StateListing(selection.cluster, narrowed_request, decode_and_advance)
+    try:
+        etags = {row.space: row.etag async for row in listing}
+    except BadRequest:
+        await selection.cluster.door.ask(request)  # An error should quote the condition as the caller wrote it.
+        raise
     selection.skipped[UNDECIDABLE] += listing.unknown
     return etags
 

@@ -132,6 +132,28 @@ def test_protected_spaces_are_skipped_and_the_preview_agrees(store, prefix):
     assert remaining(store, prefix) == ["open", "owned", "pinned", "raw", "updating"]
 
 
+def test_inequality_skips_a_boolean_that_the_constant_spells(store, prefix):
+    values = {"false": False, "number": 5, "text": "open", "true": True}
+    for name, value in values.items():
+        store.put(f"{prefix}{name}", {"active": value, "is open": [value], "note": "a != 1"})
+    selected_by_condition = {
+        'active != "true"': ["false", "number", "text"],
+        "active<>'True'": ["false", "number", "text"],
+        "active != 1": ["false", "number", "text"],
+        '"is open/*" != 1 and note = "a != 1"': ["false", "number", "text"],
+        "note = 5 or (active != 0)": ["number", "text", "true"],
+        'active != "false"': ["number", "text", "true"],
+    }
+    for where, selected in selected_by_condition.items():
+        preview = store.delete_many(prefix=prefix, where=where, dry_run=True)
+        assert (preview.deleted, preview.skipped) == ([prefix + name for name in selected], {"undecidable": 1}), where
+    assert f"{prefix}true" in [row.space for row in store.states(prefix, where="active != 1")]
+    with pytest.raises(lastgood.BadRequest, match=r"'active != 1 und': .* at character 13"):
+        store.delete_many(prefix=prefix, where="active != 1 und")
+    store.delete_many(prefix=prefix, where="active != 1")
+    assert remaining(store, prefix) == ["true"]
+
+
 def test_change_after_the_listing_wins(running, store, prefix):
     names = ["claimed", "gone", "pinned", "recreated", "rolled-back", "saved", "undeleted", "untouched"]
     fill(store, prefix, names)
