@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Container, Iterable, Sequence
 from functools import partial
 from pathlib import Path
-from typing import TypeAlias
+from typing import Final, TypeAlias
 
 import aiohttp
 
 from lastgood.connection.endpoints import origin_of
 
 Token: TypeAlias = str | Path | Callable[[], str]
+
+_GENERATED_TOKEN: Final = re.compile(r"lg_[A-Za-z0-9_-]{20,}")  # what `lastgood token new` prints
 
 
 class NoToken(aiohttp.ClientError):
@@ -68,7 +71,14 @@ class Credentials:
             token = self._token()
             return None if token is None else _clean_token(token)
         except Exception as error:
-            raise NoToken(f"no token: {error or type(error).__name__}") from error
+            message = f"no token: {error or type(error).__name__}"
+            safe_message = hide_token_in_path(message)
+            raise NoToken(safe_message) from (error if safe_message == message else None)
+
+
+def hide_token_in_path(text: str) -> str:
+    """Removes a token that was given in place of the path of its file, so that the text can be shown."""
+    return _GENERATED_TOKEN.sub("<a token instead of the path of its file>", text)
 
 
 def may_receive_token(url: str, known_hosts: Container[str | None]) -> bool:

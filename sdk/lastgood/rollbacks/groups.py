@@ -20,11 +20,11 @@ import msgspec
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from lastgood.answers import Happening, RollbackProgress, SpacesRolledBack
+from lastgood.answers import Happening, RollbackProgress, SpacesRolledBack, TokenInfo
 from lastgood.errors import BadRequest, Conflict, Forbidden, LastgoodError, NotFound, Refused
 from lastgood.keys import Keys
 from lastgood.protocols import Client
-from lastgood.requests import GetTime, PostRollbacks, RollbackGroup
+from lastgood.requests import GetTime, GetToken, PostRollbacks, RollbackGroup
 from lastgood.rollbacks.progress import POLL_S, OnProgress, progress_of, send_rollback
 from lastgood.rollbacks.record import RECORDS_MAX, UNDO_PREFIX, Group, Record, RecordStore
 from lastgood.rollbacks.totals import sum_results
@@ -175,17 +175,26 @@ class GroupedRollback:
                 original.groups[original.completed].undo = await self._label_in_history(original)
             except Forbidden:
                 raise Conflict(f"{label} was interrupted; complete it first, or use an unrestricted token") from None
-        original.is_in_flight = False
-        original.is_undone = True
-        await self._save(original)  # if a client is still running it, either that client or this one gets a conflict
         groups = [
             Group(group.after, group.until, group.undo, is_whole_label=True)
             for group in reversed(original.groups)
             if group.undo is not None
         ]
+        if groups:
+            await self._require_access(groups[0])
+        original.is_in_flight = False
+        original.is_undone = True
+        await self._save(original)  # if a client is still running it, either that client or this one gets a conflict
         if not groups:
             raise NotFound(f"the rollback {label} changed nothing, so there is nothing to undo")
         return groups
+
+    async def _require_access(self, group: Group) -> None:
+        """Raises the refusal that a limited token gets for another team's rollback, before its record is changed."""
+        response = await self._store.door.ask(GetToken())
+        if msgspec.json.decode(response.body, type=TokenInfo).spaces is not UNSET:
+            preview = replace(self._request, to=group.to, dry_run=True, idempotency_key=self._store.idempotency_key())
+            await send_rollback(self._store, preview, None)
 
     async def _label_in_history(self, record: Record) -> str | None:
         """Returns the undo label of the group that was in flight, if it changed anything."""
