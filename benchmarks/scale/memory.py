@@ -16,6 +16,7 @@ from benchmarks.harness import Report, local_cluster, machine, made_folder
 from lastgood.requests import DiffState, GetState
 from lastgood_server.cluster.memory import MEMORY_CHECK_INTERVAL_S
 from lastgood_server.cluster.telemetry.memory_usage import process_memory
+from lastgood_server.tools.local import LocalCluster
 
 KIB: Final = 1 << 10
 MIB: Final = 1 << 20
@@ -31,7 +32,8 @@ UNDO_BYTES: Final = 256 * MIB  # the default of `undo_bytes_total`
 class Node:
     """Reports how the memory of one node grows."""
 
-    def __init__(self, store: lastgood.Store, pid: int, report: Report) -> None:
+    def __init__(self, cluster: LocalCluster, store: lastgood.Store, pid: int, report: Report) -> None:
+        self.cluster = cluster
         self.store = store
         self.pid = pid
         self.report = report
@@ -124,6 +126,29 @@ async def archive_backlog(node: Node, room_count: int, change_bytes: int, total_
     node.report.add(name, [(peak_bytes - start_bytes) / MIB], "MiB")
 
 
+async def joining_member(node: Node) -> None:
+    """Adds a member to a node whose undo log is full, and reports how far each exceeds that node's previous size."""
+    await undo_log(node, 512)
+    await asyncio.sleep(CATCH_UP_S)
+    start_bytes = process_memory(node.pid).private_bytes
+    member = node.cluster.node(node.cluster.add_node())
+    node.cluster.start([member.id])
+    await node.store.add_member(member.id, raft=member.raft, bulk=member.bulk, http=member.http)
+    pids = {"sender": node.pid, "receiver": node.cluster.pid_of(member.id)}
+    peak_bytes = dict.fromkeys(pids, 0)
+    while not await has_history(node.store, member.id):
+        for role, pid in pids.items():
+            peak_bytes[role] = max(peak_bytes[role], process_memory(pid).private_bytes)
+        await asyncio.sleep(0.02)
+    for role in pids:
+        node.report.add(f"peak_of_{role}_during_join", [(peak_bytes[role] - start_bytes) / MIB], "MiB")
+
+
+async def has_history(store: lastgood.Store, node_id: str) -> bool:
+    status = next(status for status in (await store.cluster()).nodes if status.id == node_id)
+    return status.role != "learner" and status.history is not None and status.history.state == "complete"
+
+
 async def tiny_changes(node: Node) -> None:
     """The first round fills the buffers that do not depend on the number of retained changes."""
     rooms = await node.create_rooms()
@@ -162,15 +187,16 @@ PARTS: Final[dict[str, Callable[[Node], Awaitable[None]]]] = {
     "backlog_large": lambda node: archive_backlog(node, ROOM_COUNT, 4_096, 2 * UNDO_BYTES),
     "backlog_small": lambda node: archive_backlog(node, ROOM_COUNT, 512, UNDO_BYTES * 5 // 4),
     "backlog_of_one_space": lambda node: archive_backlog(node, 1, 100_000, 240 * MIB),
+    "joining_member": joining_member,
     "tiny_changes": tiny_changes,
     "load_cache": load_cache,
     "sandboxes": sandboxes,
 }
 
 
-async def measure(part: str, endpoints: list[str], pid: int, report: Report) -> None:
-    async with lastgood.connect(endpoints) as store:
-        node = Node(store, pid, report)
+async def measure(part: str, cluster: LocalCluster, pid: int, report: Report) -> None:
+    async with lastgood.connect(cluster.endpoints) as store:
+        node = Node(cluster, store, pid, report)
         await node.report_growth("empty_node")
         await PARTS[part](node)
 
@@ -186,5 +212,5 @@ def main(arguments: list[str]) -> int:
         with local_cluster(given.folder, nodes=1) as cluster:
             pid = cluster.pid_of(cluster.ids[0])
             assert pid is not None
-            uvloop.run(measure(part, cluster.endpoints, pid, report))
+            uvloop.run(measure(part, cluster, pid, report))
     return 0
