@@ -23,6 +23,7 @@ from lastgood_server.cluster.consensus.messages import RaftMessage, Witness
 from lastgood_server.cluster.consensus.progress import Progress
 
 TERMS_MAX: Final = 64  # a node remembers its own promises for this many recent terms
+MAJORITY_LOST_GUIDE: Final = '"A majority is lost" in docs/recovery.md'
 
 
 class RewindDetector:
@@ -83,7 +84,8 @@ class RewindDetector:
             "Votes and acknowledgements since then are lost, so this node neither votes nor acknowledges. Nothing else "
             "is lost as long as a majority of the members is intact. Stop it and restore the newest data directory, "
             f"or, if that is gone, run `lastgood members remove {name}` and then `lastgood members add {name} …` with "
-            "an empty directory."
+            "an empty directory. If most members have older disks, that fails for lack of a quorum: follow "
+            f"{MAJORITY_LOST_GUIDE}, with the node that has the newest log as the survivor."
         )
         self._membership.step_down_if_ineligible()
 
@@ -101,9 +103,10 @@ class RewindDetector:
         self._membership.rewound = (
             f"{leader.id} leads, and lacks what {name} knows to be committed at entry {index}: acknowledged writes are "
             "lost on the other members, which were started from older copies of their disks. "
-            f"{name} still has them, and neither votes nor acknowledges. To keep these writes, stop all nodes and "
-            "run `lastgood recover` on its data directory. To continue without them, run `lastgood members "
-            f"remove {name}` and then `lastgood members add {name} …` with an empty directory."
+            f"{name} still has them, and neither votes nor acknowledges. To keep these writes, follow "
+            f"{MAJORITY_LOST_GUIDE}, and run `lastgood recover` on the node that has the newest log. To continue "
+            f"without them, run `lastgood members remove {name}` and then `lastgood members add {name} …` with an "
+            "empty directory."
         )
         return self._membership.step_down_if_ineligible()
 
