@@ -21,6 +21,7 @@ from lastgood_server.cluster.storage.directory_lock import DirectoryLock
 from lastgood_server.cluster.storage.node_storage import StorageSystem
 from lastgood_server.cluster.threads import REAL_THREADS, Threads
 from lastgood_server.cluster.transfer.wire import REAL_SOCKETS, Sockets
+from lastgood_server.node.archive.offline import OpenReadOnly, open_read_only
 from lastgood_server.node.checkpoint.probe import open_probed
 from lastgood_server.wal.disk import RealDisk
 from lastgood_server.wal.running_syncs import RunningSync, oldest_sync, syncing
@@ -42,6 +43,7 @@ class System(StorageSystem):
     probe_address: AddressProbe | None = None  # None disables the probing of other members' addresses
     search_sandbox: Callable[[], SearchSandbox] = real_sandbox
     open_sqlite: Callable[[str], sqlite3.Connection] = sqlite3.connect  # opens a database file on `disk`
+    open_sqlite_read_only: OpenReadOnly = open_read_only
     work_s: Callable[[], float] = time.thread_time  # the CPU time of the calling thread
     oldest_sync: Callable[[], RunningSync | None] = lambda: None  # the longest-running sync of any thread
 

@@ -48,6 +48,7 @@ from lastgood_server.node.state.registry import Registry
 from lastgood_server.node.state.space import SpaceState
 from lastgood_server.node.state.space_cache import DeletedName, SpaceMetadata
 from lastgood_server.node.tables.lineage import RECOVERY_COUNTER_JUMP
+from lastgood_server.node.tables.log_clock import Stamp
 from lastgood_server.node.undo.record import MEDIUM_BYTES, unsampled_state_bytes_max
 from lastgood_server.node.undo.window import UndoWindow
 from lastgood_server.node.writes.catalogue import is_receiving
@@ -141,6 +142,7 @@ class Sampler:
         self._open_chain_uids: set[int] = set()
         self._pass_ms = 0  # the log time at the start of the last pass
         self._pass_index = machine.applied_index  # the log index at the start of the last pass
+        self._newest_change: Stamp = (0, 0)  # the latest log entry that has created a sampled state
         self._sampled_ms_before_pass: int | None = None  # set only during a pass
         self._pause_factor = BACKGROUND_PAUSE_FACTOR
         self._needs_rescan = True  # apply does not report changes from before a restart or in a transferred state
@@ -313,6 +315,8 @@ class Sampler:
         newer = self._with_creation_time(space, at_time.current_state_ref(registry, space, log_time_ms(self._machine)))
         self._cache.put(newer)
         self._open_chain_uids.add(uid)
+        if space.last_change_stamp is not None:
+            self._newest_change = max(self._newest_change, space.last_change_stamp)
         if older is None:
             return [SamplePair(newer, None, 0)]
         until_ms = self._current_until_ms(space, older, previous_pass_ms)
@@ -392,7 +396,7 @@ class Sampler:
 
     async def _write_pairs(self, pairs: list[SamplePair]) -> None:
         await self._thread.run_throttled(
-            partial(self._archive.record_samples, pairs, self._exact_bytes_max), self._pause_factor
+            partial(self._archive.record_samples, pairs, self._exact_bytes_max, self._newest_change), self._pause_factor
         )
 
     def _gap_before(self, newer: StateRef, last_archived: VersionInterval | None, previous_pass_ms: int) -> Gap | None:

@@ -8,11 +8,18 @@ from contextlib import contextmanager
 from itertools import chain, islice
 from typing import Any, Final
 
+from lastgood_server.node.archive.run import crc_of
+from lastgood_server.node.tables.log_clock import Stamp
+
 PAGE_BYTES: Final = 4096
 PAGES_MAX: Final = (1 << 30) - 1  # the default limit of SQLite
 WAL_BYTES: Final = 4 << 20
 VALUES_PER_STATEMENT: Final = 32  # SQLite caches a separate statement for each count up to this
 VACUUM_PAGES: Final = 1_024  # pages that one call returns to the file system
+NEWEST_CHANGE_TABLE: Final = """
+CREATE TABLE IF NOT EXISTS newest_change(id INTEGER PRIMARY KEY, log_index INTEGER NOT NULL, at_ms INTEGER NOT NULL,
+    crc INTEGER NOT NULL)
+"""
 
 
 class UnknownFormat(ValueError):
@@ -47,6 +54,15 @@ class Database:
         self.recorded_bytes = 0  # the growth through new history since the file was opened; see `counting_growth`
         if not stored_version:
             connection.executescript(f"BEGIN;{tables}PRAGMA user_version={version};COMMIT")
+        execute(NEWEST_CHANGE_TABLE)
+
+    def note_change(self, change: Stamp) -> None:
+        """Records the log entry of a change that the file receives, unless it already has a later one."""
+        self.execute(
+            "INSERT INTO newest_change VALUES(1, ?, ?, ?) ON CONFLICT(id) DO UPDATE SET (log_index, at_ms, crc) = "
+            "(excluded.log_index, excluded.at_ms, excluded.crc) WHERE excluded.log_index > log_index",
+            (*change, crc_of(change)),
+        )
 
     def select_in(self, query: str, values: Iterable[int]) -> Iterator[Any]:
         """Appends `IN (values)` to a query that ends with a column name, and yields the matching rows."""

@@ -62,6 +62,8 @@ class ArchiveFile(Generic[D]):
         self.growth_bytes_max = 0  # how much the file may grow until the archive next updates its disk budget
         self.secure_delete = False  # whether deleted rows are overwritten with zeros
         self.now_ms = 0  # wall time, for the names of files that are set aside
+        self.is_withheld = False  # the file must not be opened yet
+        self.must_be_replaced = False  # the file is set aside when it is opened next
         self._disk = disk
         self._connect = connect
         self._create_database = create_database
@@ -79,8 +81,11 @@ class ArchiveFile(Generic[D]):
         return self._earlier_recorded_bytes + (0 if opened is None else opened.recorded_bytes)
 
     def open(self) -> None:
-        if self.opened is None:
+        if self.opened is None and not self.is_withheld:
             try:
+                if self.must_be_replaced:
+                    self._set_aside()
+                    self.must_be_replaced = False
                 self._disk.open(self._path, create=True).close()  # private to the node's user, like all its files
                 self._connection = self._connect(self._path)
                 self.opened = self._create_database(self._connection)
@@ -130,10 +135,12 @@ class ArchiveFile(Generic[D]):
         if isinstance(error, DECODING_ERRORS) or primary_code in CORRUPT_CODES:
             with suppress(OSError):  # the file stays, and the next error moves it
                 self._set_aside()
+                retained_times_ms = self._set_aside_times_ms()[-CORRUPT_COPIES_MAX:]
+                self.delete_corrupt_copies(before_ms=min(retained_times_ms, default=0))
                 self._on_damage(error)
 
     def _set_aside(self) -> None:
-        """Moves the corrupt file to DAMAGED_DIRECTORY, with a unique timestamp as the prefix of its name."""
+        """Moves the file to DAMAGED_DIRECTORY, with a unique timestamp as the prefix of its name."""
         disk = self._disk
         disk.makedirs(self._damaged_directory)
         times_ms = self._set_aside_times_ms()
@@ -145,8 +152,6 @@ class ArchiveFile(Generic[D]):
         self.nbytes = 0
         for directory in (self._damaged_directory, self._directory):
             disk.fsync_dir(directory)
-        retained_times_ms = [*times_ms, at_ms][-CORRUPT_COPIES_MAX:]
-        self.delete_corrupt_copies(before_ms=retained_times_ms[0])
 
     def _set_aside_times_ms(self) -> list[int]:
         names = self._disk.listdir(self._damaged_directory) if self._disk.exists(self._damaged_directory) else []

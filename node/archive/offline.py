@@ -1,13 +1,13 @@
-"""Verifies the archive of a stopped node. `Archive` cannot do that, because it migrates and repairs what it opens."""
+"""Inspects an archive that is not open. `Archive` cannot do that, because it migrates and repairs what it opens."""
 
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, closing, contextmanager, suppress
 from itertools import islice
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeAlias
 
 import zstandard
 
@@ -16,11 +16,14 @@ from lastgood_server.node.archive.blocks import Block, DamagedBlock, EncodedBloc
 from lastgood_server.node.archive.delta_rows import ID_AND_BODY_SQL, RowCodec
 from lastgood_server.node.archive.deltas import CorruptDelta
 from lastgood_server.node.archive.file import CORRUPT_CODES, DECODING_ERRORS, PRIMARY_CODE_MASK
-from lastgood_server.node.archive.run import unpack_run_numbers
+from lastgood_server.node.archive.run import Run, crc_of, unpack_run_numbers
 from lastgood_server.node.archive.worker import CHANGES_FILE, SAMPLES_FILE
+from lastgood_server.node.tables.log_clock import Stamp
 from lastgood_server.wal.checks import Corrupt
 
 REPORTED_FAULTS_MAX: Final = 100  # reported for each file
+
+OpenReadOnly: TypeAlias = Callable[[Path], AbstractContextManager[sqlite3.Connection]]
 
 
 def verify_archive(directory: Path) -> tuple[int, list[Corrupt]]:
@@ -57,6 +60,34 @@ def open_read_only(path: Path) -> Iterator[sqlite3.Connection]:
     with closing(sqlite3.connect(uri, uri=True)) as connection:
         connection.execute("PRAGMA locking_mode=EXCLUSIVE")
         yield connection
+
+
+def read_newest_changes(directory: Path, open_file: OpenReadOnly = open_read_only) -> dict[str, Stamp]:
+    """Returns the log entry of the newest change in each file, by name. Omits files that are unreadable or empty."""
+    changes = {}
+    for name in (CHANGES_FILE, SAMPLES_FILE):
+        with suppress(sqlite3.Error, OSError, *DECODING_ERRORS), open_file(directory / name) as connection:
+            change = _noted_change(connection)
+            if change is None and name == CHANGES_FILE:
+                change = _last_change_of_newest_space(connection)
+            if change is not None:
+                changes[name] = change
+    return changes
+
+
+def _noted_change(connection: sqlite3.Connection) -> Stamp | None:
+    if connection.execute("SELECT 1 FROM sqlite_master WHERE name = 'newest_change'").fetchone() is None:
+        return None
+    rows = connection.execute("SELECT log_index, at_ms, crc FROM newest_change").fetchall()
+    return next(((index, at_ms) for index, at_ms, crc in rows if crc == crc_of((index, at_ms))), None)
+
+
+def _last_change_of_newest_space(connection: sqlite3.Connection) -> Stamp | None:
+    """Scans the spaces of a changes file from a release before 0.12.0, which did not note its newest change."""
+    newest_uid = "SELECT uid FROM space WHERE streak > 0 ORDER BY made_ms DESC LIMIT 1"
+    row = connection.execute(f"SELECT * FROM run WHERE uid = ({newest_uid}) ORDER BY lvc DESC LIMIT 1").fetchone()
+    run = None if row is None else Run.read(row)
+    return (run.last_index, run.last_ms) if run is not None and run.has_individual_changes else None
 
 
 def _check_file(name: str, connection: sqlite3.Connection) -> Iterator[str]:

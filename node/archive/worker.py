@@ -53,6 +53,7 @@ from lastgood_server.node.archive.sampling import DiskBudget, SamplesDatabase
 from lastgood_server.node.archive.step import UNKNOWN_AUTHOR, AuthorSummary, OlderState, ReverseDelta, add_authors
 from lastgood_server.node.archive.store import VersionInterval
 from lastgood_server.node.pages.digest import Buffer
+from lastgood_server.node.tables.log_clock import Stamp
 from lastgood_server.wal.disk import Disk
 
 CHANGES_FILE: Final = "changes.sqlite"
@@ -176,6 +177,32 @@ class Archive:
             self.samples.opened.detail_retention_ms = self.detail_retention_ms
             self.samples.opened.measure_extra_detail_bytes = partial(self._measure_extra_detail_bytes, now_ms)
 
+    def withhold(self, reason: str) -> None:
+        """Keeps the files from being opened until `release`. They count as unavailable, for that reason."""
+        for file in self.files:
+            file.is_withheld = True
+            file.error = f"{file.name}: {reason}"
+
+    def release(self) -> None:
+        """Opens the withheld files, if the disk budget allows an archive."""
+        # The changes file is last, so that after a crash it still proves that both must be replaced.
+        for file in reversed(self.files):
+            if file.is_withheld:
+                file.is_withheld = False
+                file.error = ""
+                if self.disk_budget.nbytes >= LEAST_BYTES:
+                    file.open()
+
+    def replace_files(self, reason: str) -> None:
+        """Sets both files aside, and replaces them with empty ones. A file stays closed until that has succeeded."""
+        self.last_damage = reason
+        self.lose(Loss("damaged"))
+        for file in self.files:
+            file.close()
+            file.must_be_replaced = True
+        self.withhold(reason)
+        self.release()
+
     def _measure_extra_detail_bytes(self, now_ms: int) -> int:
         """Returns the approximate size of the extra detail. Runs within a task of the samples file."""
         if self.samples.opened is not None and abs(now_ms - self._extra_measured_ms) >= EXTRA_MEASUREMENT_INTERVAL_MS:
@@ -193,8 +220,8 @@ class Archive:
 
     # ------------------------------------------------------------ gaps
 
-    def record_samples(self, pairs: list[SamplePair], exact_bytes_max: int) -> None:
-        """Records samples (see `SamplesDatabase.record`), and handles any gaps before them."""
+    def record_samples(self, pairs: list[SamplePair], exact_bytes_max: int, newest_change: Stamp) -> None:
+        """Records samples (see `SamplesDatabase.record`) up to `newest_change`, and handles any gaps before them."""
 
         def with_previous_end(samples: SamplesDatabase, first_of_chain: SamplePair) -> SamplePair:
             """Fills in the time until which the last sample of the previous chain was current."""
@@ -208,6 +235,7 @@ class Archive:
 
         def record(samples: SamplesDatabase) -> list[Gap]:
             samples.exact_bytes_max = exact_bytes_max
+            samples.note_change(newest_change)
             with samples.counting_growth():
                 samples.record([pair if pair.older is not None else with_previous_end(samples, pair) for pair in pairs])
             gaps = samples.gaps

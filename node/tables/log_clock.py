@@ -126,6 +126,14 @@ class LogClock:
         row = bisect_right(self._indexes, index) - 1
         return (self._indexes[row], self._wall_times[row]) if row >= 0 else None
 
+    def contradicts(self, entry: Stamp) -> bool:
+        """Returns whether the applied entry with this index is known to have another time, and so is another entry."""
+        index, wall_ms = entry
+        if (row := self.row_up_to(index)) is None:
+            return False
+        _, row_ms = row  # An entry without a row is in the same second as the preceding row.
+        return row_ms // SECOND_MS != wall_ms // SECOND_MS
+
     def elapsed_ms(self, wall_ms: int) -> int:
         """Returns the time from the newest entry to `wall_ms`, but at least 0.
 

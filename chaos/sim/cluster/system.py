@@ -6,6 +6,7 @@ import asyncio
 import random
 import ssl
 from collections.abc import Callable
+from contextlib import closing
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -83,6 +84,7 @@ def sim_system(
 
     return System(
         open_sqlite=partial(SimConnection, disk),
+        open_sqlite_read_only=lambda path: closing(SimConnection(disk, str(path))),
         work_s=lambda: 0.0,
         search_sandbox=InProcess,
         disk=disk,
