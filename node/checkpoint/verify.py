@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -42,7 +43,9 @@ from lastgood_server.node.checkpoint.rows import (
 )
 from lastgood_server.node.checkpoint.scrub import ScrubReport, check_leaf, undo_steps
 from lastgood_server.node.checkpoint.store import CheckpointStore
+from lastgood_server.node.log.commands import BadCommand, InitCluster, configuration_of, decode_command
 from lastgood_server.node.log.limits import StateLimits
+from lastgood_server.node.log.members import Configuration
 from lastgood_server.node.pages.digest import DIGEST_BYTES, page_digest, root_digest
 from lastgood_server.node.pages.heap import U8Array, U32Array
 from lastgood_server.node.pages.slot_verification import match_digests
@@ -87,6 +90,11 @@ class VerifyReport(ScrubReport):
     snapshots: int = 0
     roots: int = 0  # the number of snapshot content digests that were verified
     archive_bytes: int = 0  # set by the caller, from node/archive/offline.py
+    configuration: Configuration | None = None  # the newest one in the journal or the checkpoint
+
+    def note_configuration(self, configuration: Configuration) -> None:
+        if self.configuration is None or configuration.number >= self.configuration.number:
+            self.configuration = configuration
 
 
 def verify(disk: Disk, directory: str, *, progress: Callable[[VerifyReport], None] | None = None) -> VerifyReport:
@@ -133,6 +141,7 @@ class _Verifier:
         if header is None:
             return
         self.report.checkpoint_index = header.index
+        self.report.note_configuration(header.meta.configuration or Configuration.initial(header.meta.incarnations))
         self.report.rows += 1  # the header
         for key, value in self._intact_rows(LEAF):
             self._run_check(self._verify_leaf, store.path, key, value)
@@ -360,6 +369,7 @@ def _verify_segment(
             report.journal_bytes += FRAME_HEADER_BYTES + len(frame.payload)
             if frame.header.kind == RecordKind.ENTRY and len(frame.payload) >= ENTRY_HEADER.size:
                 report.journal_index, _ = ENTRY_HEADER.unpack_from(frame.payload)
+                _note_members(frame.payload[ENTRY_HEADER.size :], report)
                 if follows_reset:  # A snapshot transfer has restarted the log at its checkpoint.
                     report.journal_base = report.journal_index
             elif frame.header.kind == RecordKind.COMPACT and len(frame.payload) == COMPACTION.size:
@@ -377,6 +387,17 @@ def _verify_segment(
             return
         if not _skip_to_intact_frame(scan):
             return
+
+
+def _note_members(command: bytes | memoryview, report: VerifyReport) -> None:
+    """Records the configuration that an entry establishes, if any."""
+    with suppress(BadCommand):  # Raft's own entries are not commands.
+        if (change := configuration_of(command)) is not None:
+            report.note_configuration(change.configuration)
+        elif report.configuration is None and report.journal_base <= 1:  # No checkpoint has the initial members yet.
+            for operation in decode_command(command).operations:
+                if isinstance(operation, InitCluster):
+                    report.note_configuration(Configuration.initial(operation.incarnations))
 
 
 def _diagnose_frame(scan: SegmentScan) -> Corrupt:
