@@ -42,7 +42,7 @@ def unconfirmed_during_run(
 
 def _record_of(update: lastgood.Update) -> OpenUpdate:
     prefix = None if update.prefix is UNSET else update.prefix
-    names = [part.space for part in update.spaces] if prefix is None else []
+    names = [part.space for part in update.spaces if prefix is None or not part.space.startswith(prefix)]
     if prefix is None and update.count is not UNSET:  # It has too many spaces to list, so any may be affected.
         prefix = ""
     return OpenUpdate(

@@ -154,11 +154,14 @@ class ListUpdates(Question, kw_only=True):
     """Lists the updates, newest first.
 
     state: Return only open updates.
+    shared: For a limited token, also return the updates that cover other data in addition to its spaces, without the
+        fields that describe that data. The token cannot end them.
     """
 
     limit: Limit = 100
     before: Positive | None = None
     state: Literal["open"] | UnsetType = UNSET
+    shared: bool | UnsetType = UNSET
 
 
 @operation("GET", f"{SPACE}/updates", Role.READ, list[Update], reach="named")

@@ -18,7 +18,7 @@ from lastgood import requests
 from lastgood.answers import ChangedBy, Changes, Happening, SnapshotPage, SpacesFound, Update
 from lastgood.api.operation import FLEET_KEYS
 from lastgood.api.snapshots import cursor_position
-from lastgood.connection.calls import iterate_listing, none_if_not_found
+from lastgood.connection.calls import LISTING_LIMIT_MAX, iterate_listing, none_if_not_found
 from lastgood.fleet import history
 from lastgood.fleet.steps import describe_pending_steps, merge_update_parts
 
@@ -143,7 +143,10 @@ async def list_updates(fleet: Fleet, request: requests.ListUpdates) -> list[Upda
 
     async def older_updates(member: ClusterClient) -> AsyncIterator[Update]:
         async for local_update in iterate_listing(
-            member.stream.ask, replace(request, before=None), "before", attrgetter("id")
+            member.stream.ask,
+            replace(request, before=None, limit=min(request.limit, LISTING_LIMIT_MAX)),
+            "before",
+            attrgetter("id"),
         ):
             update = fleet.with_fleet_id(member, local_update)
             if cursor is None or (update.opened, update.id) < cursor:

@@ -5,18 +5,22 @@ A *part* is an update's record for one space. Its *left snapshot* preserves the 
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from datetime import datetime, timedelta
 from functools import partial
+from operator import attrgetter
 
 import click
 from msgspec import UNSET
-from msgspec.structs import asdict
+from msgspec.structs import asdict, replace
 
 import lastgood
+from lastgood.connection.calls import iterate_listing
 from lastgood.moments import time_text
 from lastgood.names import is_space_name
+from lastgood.requests import ListUpdates
 from lastgood.routes.key_layout import ROUTES_PREFIX
 from lastgood_server.tools.cli.argument_types import LABEL, LVC_MAX, SPACE, Duration, Integer
 from lastgood_server.tools.cli.client import Client, client_options, retry_while_guarded
@@ -237,6 +241,18 @@ async def _updates_covering_new_space(
     return []
 
 
+async def list_all_updates(store: lastgood.Store, *, only_open: bool = False) -> list[lastgood.Update]:
+    """Lists every retained update that may cover the token's spaces, even if it covers other data too."""
+    request = ListUpdates(limit=LIST_MAX, state="open" if only_open else UNSET, shared=True)
+    try:
+        if await store.fleet() is not None:  # A fleet merges the pages of its clusters, and its cursors can expire.
+            updates: list[lastgood.Update] = await store.ask(replace(request, limit=sys.maxsize))
+            return updates
+        return [update async for update in iterate_listing(store.ask, request, "before", attrgetter("id"))]
+    except lastgood.BadRequest:  # Nodes before 0.12.0 reject `shared`.
+        return await store.updates.list(limit=LIST_MAX)
+
+
 async def warn_of_open_updates(
     store: lastgood.Store,
     spaces: Sequence[str],
@@ -249,7 +265,7 @@ async def warn_of_open_updates(
 
     A command that does not accept SPACE@MOMENT passes its own `advice`.
     """
-    for update in await store.updates.list(limit=LIST_MAX):
+    for update in await list_all_updates(store, only_open=True):
         if _covers_any(update, spaces, prefix) and update.state == "open":
             state_before = f"{spaces[0] if spaces else 'SPACE'}@update:{update.label}"
             print_warning(
@@ -260,9 +276,11 @@ async def warn_of_open_updates(
 
 def _covers_any(update: lastgood.Update, spaces: Sequence[str], prefix: str | None) -> bool:
     """Returns whether the update covers one of these spaces, or any name with this prefix."""
+    # An update of a prefix can also list spaces outside it.
+    if any(part.space in spaces or (prefix is not None and part.space.startswith(prefix)) for part in update.spaces):
+        return True
     if update.prefix is UNSET:
-        covered_names = [part.space for part in update.spaces]
-        return any(name in spaces or (prefix is not None and name.startswith(prefix)) for name in covered_names)
+        return False
     if any(space.startswith(update.prefix) for space in spaces):
         return True
     return prefix is not None and (prefix.startswith(update.prefix) or update.prefix.startswith(prefix))
