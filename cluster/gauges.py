@@ -42,6 +42,7 @@ def sample_node_gauges(
     metrics.set("updates_open", len(registry.updates.open))
     metrics.set("sessions", len(registry.idempotency.sessions))
     metrics.set("idempotency_keys", len(registry.idempotency.keys))
+    metrics.set("idempotency_used_ratio", registry.idempotency.used_ratio)
     heaps = registry.heaps.heaps.values()
     metrics.set("heap_bytes", sum(heap.slots * heap.page_size for heap in heaps))
     metrics.set("heap_used_bytes", sum(heap.used_slots * heap.page_size for heap in heaps))

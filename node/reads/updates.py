@@ -14,7 +14,14 @@ from typing import Final
 
 from msgspec import UNSET
 
-from lastgood_server.node.log.results import OPEN, Refusal, UpdateInfo, UpdatePartRecord, unknown_update
+from lastgood_server.node.log.results import (
+    FORGOTTEN_UPDATE_HINT,
+    OPEN,
+    Refusal,
+    UpdateInfo,
+    UpdatePartRecord,
+    unknown_update,
+)
 from lastgood_server.node.reads.at_time import read_small_record
 from lastgood_server.node.reads.reader import Reader
 from lastgood_server.node.rollback.catch_up import resolved
@@ -66,7 +73,7 @@ class UpdateReader(Reader):
             for update_id in updates.ids_covering(space.name, space.uid)
             if not only_open or update_id in updates.open
         ]
-        return updates.newest(update_ids, before=before, limit=limit)
+        return updates.newest(update_ids, before=before, limit=limit, space=space.name)
 
     def get_or_refuse(self, update_id: int, name: str | None) -> UpdateInfo | Refusal:
         """Returns an update by ID. If `name` is given, the update must cover that space."""
@@ -75,7 +82,7 @@ class UpdateReader(Reader):
             return unknown_space(name)
         update = self.registry.updates.find(update_id)
         if update is None or (space is not None and not update.includes_space(space.name, space.uid)):
-            return unknown_update(update_id, name)
+            return unknown_update(update_id, name, FORGOTTEN_UPDATE_HINT if self.is_forgotten(update_id) else "")
         return update
 
     def parts(self, update_id: int, *, start: int = 0, limit: int = 100) -> list[UpdatePartRecord] | Refusal:

@@ -13,8 +13,8 @@ from typing import Final, TypeVar
 
 import msgspec
 
-from lastgood_server.node.log.levels import SNAPSHOT_ORIGINS
-from lastgood_server.node.log.results import LABELLED_DEFAULT, Refusal, SnapshotInfo
+from lastgood_server.node.log.levels import SNAPSHOT_ORIGINS, TENANT_SHARES
+from lastgood_server.node.log.results import FORGOTTEN_UPDATE_HINT, LABELLED_DEFAULT, Refusal, SnapshotInfo
 from lastgood_server.node.snapshots.context import ApplyContext, EvictedSnapshot
 from lastgood_server.node.state.image import Removal, StoredRemoval
 from lastgood_server.node.state.registry import Registry
@@ -157,6 +157,8 @@ def find_update_snapshot(registry: Registry, space: SpaceState, update: str) -> 
         info = registry.updates.find(update_id)
         if info is None or update not in (info.label, str(update_id)):
             continue
+        if update == info.label and registry.updates.is_superseded_in(info, space.name):
+            break
         snapshot_id_by_bulk_seq = dict(space.taken)
         snapshot_ids = [part.snapshot for part in info.parts if part.uid == space.uid]
         snapshot_ids += [
@@ -174,7 +176,13 @@ def find_update_snapshot(registry: Registry, space: SpaceState, update: str) -> 
         explanation = explain_removal(space, str(snapshot_id)) or explain_eviction(space)
         detail = f"snapshot {snapshot_id} of {update_name} is gone; {explanation}"
         return Refusal("not_found", f"{detail}. {rollback_to_time_hint(info.opened_ms)}")
-    return Refusal("not_found", f"there is no update {update!r} over space {space.name!r}, or it ended long ago")
+    detail = f"there is no update {update!r} over space {space.name!r}, or it ended long ago"
+    return Refusal("not_found", detail + forgotten_update_hint(registry))
+
+
+def forgotten_update_hint(registry: Registry) -> str:
+    """Returns the text to append to the refusal for an unknown update. It is empty if none has been forgotten."""
+    return FORGOTTEN_UPDATE_HINT if registry.level >= TENANT_SHARES and registry.updates.may_have_forgotten(0) else ""
 
 
 def add_label_limits(registry: Registry) -> Iterator[None]:

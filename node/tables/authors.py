@@ -7,10 +7,14 @@ The author that has been silent longest is evicted first. To avoid a write for e
 only as a *period*. A new period begins every hour, and after each hundredth of AUTHORS_MAX new authors, so that a flood
 of them cannot evict one that is still writing. Within a period, the lowest number is evicted first. Below level
 AUTHOR_LAST_USE, the period is always 0, and is not stored.
+
+Bounded tables are shared among *tenants*. An author's tenant is its token, or else its program without the version.
 """
 
 from __future__ import annotations
 
+import re
+import sys
 from bisect import bisect_left, insort
 from typing import Final
 
@@ -21,6 +25,7 @@ from lastgood_server.node.tables.rows import Rows
 AUTHORS_MAX: Final = 100_000
 PERIOD_MS: Final = 3_600_000
 PERIODS_PER_TABLE: Final = 100
+_PROGRAM_VERSION: Final = re.compile(r"[ /]([^ /]*\d.*|[^ /]*)$")  # from the first word with a digit, or the last word
 
 
 class AuthorTable:
@@ -41,6 +46,12 @@ class AuthorTable:
     def get(self, number: int) -> Author | None:
         """Returns the author with that number; None if the change had no author or its row has been dropped."""
         return self.table.rows.get(number)
+
+    def tenant_of(self, author: Author | int) -> str:
+        """Returns the tenant of an author or its number. All unknown authors share the empty name."""
+        row = self.get(author) if isinstance(author, int) else author
+        # The name is interned because a million idempotency keys may refer to it.
+        return "" if row is None else sys.intern(row.token or _PROGRAM_VERSION.sub("", row.program))
 
     def response_fields(self, number: int, by: str | None = None) -> tuple[str | None, str | None, str | None]:
         """Returns the token, program and address for a response. `by` is the token to report for an unknown author."""

@@ -33,9 +33,9 @@ def _asks_nobody(patches: Patches) -> None:
 
 
 def _forgets_refusals(patches: Patches) -> None:
-    def store(self: IdempotencyBook, ident: Any, result: Any, now_ms: int) -> None:
+    def store(self: IdempotencyBook, ident: Any, result: Any, now_ms: int, author: Any) -> None:
         if type(result).__name__ != "Refusal":
-            before(self, ident, result, now_ms)
+            before(self, ident, result, now_ms, author)
 
     before = patches.set(IdempotencyBook, "store", store)
 

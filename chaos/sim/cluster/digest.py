@@ -154,4 +154,5 @@ def common_facts(machine: StateMachine) -> Facts:
         tuple(bulk.fences), tuple(sorted(bulk.retired_fence_seqs)),
         len(registry.deleted_spaces),
         updates.seq, tuple(updates.open.values()), tuple(sorted(updates.ended)), updates.open_spaces,
+        idempotency.reserve_rows, updates.overflow.space_count,
     )  # fmt: skip

@@ -40,8 +40,8 @@ def forgetful(patches: Patches) -> None:
     """Idempotency keys and seats are not looked at."""
     decided = IdempotencyBook.decided
 
-    def never(self: IdempotencyBook, ident: Any, now_ms: int) -> Any:
-        found = decided(self, ident, now_ms)
+    def never(self: IdempotencyBook, ident: Any, now_ms: int, *sender: Any) -> Any:
+        found = decided(self, ident, now_ms, *sender)
         return found if isinstance(found, Refusal) else None
 
     patches.set(IdempotencyBook, "decided", never)

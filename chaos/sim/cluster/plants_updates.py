@@ -134,8 +134,8 @@ def end_forgotten(patches: Patches) -> None:
     """Checkpoints do not record that an update has ended."""
     end = UpdateTable.end
 
-    def end_without_marking_changed(self: UpdateTable, info: UpdateInfo) -> None:
-        end(self, info)
+    def end_without_marking_changed(self: UpdateTable, info: UpdateInfo, level: int) -> None:
+        end(self, info, level)
         self.table.changed.discard(info.id)
 
     patches.set(UpdateTable, "end", end_without_marking_changed)

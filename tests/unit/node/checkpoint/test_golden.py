@@ -60,6 +60,7 @@ from lastgood_server.node.log.levels import (
     ROLLBACK_HISTORY,
     SNAPSHOT_ORIGINS,
     SPARSE_UNDO_BLOBS,
+    TENANT_SHARES,
     UNDOABLE_DELETIONS,
     Build,
 )
@@ -109,6 +110,8 @@ def test_level_1_rows_match_golden_file(tmp_path):
         "author",
         "author_use",
         "clock",
+        "forgotten_label",
+        "update_tenant",
         "kv",
         "kv_author",
         "kv_log",
@@ -238,6 +241,18 @@ def test_last_uses_of_authors_match_golden_file(tmp_path):
     assert node.machine.registry.authors.last_uses.rows == {2: 3}
     found = listing(node, ("author", "author_use"))
     assert_golden(GOLDEN.parent / "checkpoint-authors.txt", found, level=AUTHOR_LAST_USE)
+
+
+def test_tenants_of_keys_and_updates_match_golden_file(tmp_path):
+    node = DurableNode(str(tmp_path / "n"), [], level=TENANT_SHARES, limits=StateLimits(updates_kept_max=2))
+    for update_id, tenant in enumerate(["shop", "game", "game", "game", "game"], 1):
+        author = Author(tenant, "", "::1")
+        node.apply(CreateSpaceOp(tenant, ident=Authored(author, Key(tenant, b"f" * 16))), now_ms=1_000)
+        node.apply(OpenUpdateOp("v2", 5_000, [tenant], ident=Authored(author)), AbortUpdateOp(update_id), now_ms=1_000)
+    node.checkpoint()
+    assert node.machine.registry.updates.overflow.forgotten_labels.rows == {"v2": {"game ": 2}}
+    rows = listing(node, ("key", "update_tenant", "forgotten_label"))
+    assert_golden(GOLDEN.parent / "checkpoint-tenants.txt", rows, level=TENANT_SHARES)
 
 
 def test_retired_fences_match_golden_file(tmp_path, monkeypatch):

@@ -699,7 +699,7 @@ def test_refusal_of_a_wider_prefix_reports_the_prefix_of_the_update() -> None:
 
 def test_rollback_is_refused_if_the_update_of_one_space_is_forgotten() -> None:
     rig = Rig(limits=StateLimits(updates_kept_max=1))
-    for name in ("a1", "a2"):
+    for name in ("a1", "a2", "a3"):
         rig.one(CreateSpaceOp(name))
         guarded(rig, name, "v9")
     assert "'a1', or it ended long ago" in rig.one(RollbackSpacesOp("update:v9", "a")).detail

@@ -82,7 +82,7 @@ def test_refusal_distinguishes_nonexistent_from_expired_moments() -> None:
         return rig.one(RollbackSpacesOp(to, prefix)).extra["known"]
 
     assert known("update:v2", "a") and known("@good", "c") and known("@good", None)
-    for number, (label, name) in enumerate([("v2", "a1"), ("v3", "b1")], 1):
+    for number, (label, name) in enumerate([("v2", "a1"), ("v3", "b1"), ("v4", "b1")], 1):
         rig.apply(OpenUpdateOp(label, 60_000, [name]), ConfirmUpdateOp(number))
     assert not known("update:v2", "a") and not known("update:v2", None)
     assert known("update:v2", "a2") and known("update:v2", "b"), "these never had an update that is forgotten"
