@@ -46,11 +46,11 @@ def written_bytes(disk: NodeDisk) -> int:
 
 
 async def create_rooms(store: lastgood.Store, room_count: int) -> None:
-    first_state = Game(1, ROOM_BYTES).step()
+    """Each room is different, because a snapshot transfer stores equal pages only once."""
 
     async def create(number: int) -> None:
         room = await store.space(f"room-{number}", create=True)
-        await room.save({"room": number, **first_state})
+        await room.save(Game(number, ROOM_BYTES).step())
         await play(store, number)
 
     await for_each(range(room_count), create)
