@@ -10,4 +10,4 @@ pytestmark = pytest.mark.slow
 
 
 def test_save_writes_little_after_a_transfer_a_restart_and_a_rollback(inside: Callable[..., None]) -> None:
-    inside("tests.root.scattered_saves", "4000", "disks")
+    inside("tests.root.scattered_saves", "8000", "disks")
