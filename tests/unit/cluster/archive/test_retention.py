@@ -2,6 +2,7 @@
 
 import pytest
 
+from lastgood_server.cluster.archive import recorder
 from lastgood_server.node.archive import drafts, inspection, records
 from lastgood_server.node.archive.file import DAMAGED_DIRECTORY
 from lastgood_server.node.log.commands import RaiseLevel, RollbackOp, TakeSnapshotsOp, Tx
@@ -49,7 +50,7 @@ async def test_backlog_is_archived_in_few_passes_of_limited_memory(cluster_of, m
     members = cluster_of({f"room-{number}": 5_000 for number in range(64)}, count=1)
     (member,) = members.all
     await members.wait(70)
-    monkeypatch.setattr(records, "PASS_BYTES_MAX", 300_000)
+    monkeypatch.setattr(recorder, "PASS_BYTES_MIN", 300_000)
     held_by_pass = {}
     records_between = records.RecordCollector.records_between
 
@@ -63,6 +64,37 @@ async def test_backlog_is_archived_in_few_passes_of_limited_memory(cluster_of, m
     await member.archivist.recorder.end_period()
     assert [space_count for space_count, nbytes in held_by_pass.values() if nbytes > 300_000] == [1]
     assert len(held_by_pass) == 3
+    await assert_has_everything(members, member)
+
+
+@pytest.mark.parametrize(("free_bytes", "pass_bytes"), [(None, 256 << 20), (1_000_000, 500_000), (0, 100_000)])
+async def test_passes_use_free_memory_only_during_heavy_writes(cluster_of, monkeypatch, free_bytes, pass_bytes):
+    members = cluster_of({f"room-{number}": 5_000 for number in range(64)}, count=1)
+    (member,) = members.all
+    await members.wait(70)
+    monkeypatch.setattr(recorder, "PASS_BYTES_MIN", 100_000)
+    member.archivist.recorder.free_memory_bytes = lambda: free_bytes
+    write_pass = recorder.Recorder._write_pass
+    pass_sizes = []
+
+    def change_all_rooms():
+        for name in members.sizes:
+            members.change(Tx(name, [(0, members.rng.randbytes(5_000))]))
+
+    async def write_pass_under_load(self, registry, collector, position):
+        pass_sizes.append(collector._bytes_max)
+        if len(pass_sizes) == 1:
+            change_all_rooms()
+        return await write_pass(self, registry, collector, position)
+
+    monkeypatch.setattr(recorder.Recorder, "_write_pass", write_pass_under_load)
+    change_all_rooms()
+    await member.archivist.recorder.end_period()
+    assert pass_sizes[:2] == [100_000, pass_bytes]
+    for expected_bytes in (pass_bytes, 100_000):  # only the next period assumes that the writes continue
+        pass_count = len(pass_sizes)
+        await member.archivist.recorder.end_period()
+        assert pass_sizes[pass_count] == expected_bytes
     await assert_has_everything(members, member)
 
 

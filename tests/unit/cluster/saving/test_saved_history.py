@@ -116,7 +116,7 @@ async def test_run_does_not_thin_what_it_has_added(members, tmp_path):
 
 async def test_undo_log_is_archived_in_passes_of_limited_memory(members, tmp_path, monkeypatch):
     await play(members, 6)
-    monkeypatch.setattr(records, "PASS_BYTES_MAX", MIB)
+    monkeypatch.setattr(recorder, "PASS_BYTES_MIN", MIB)
     collected_bytes = []
     records_between = records.RecordCollector.records_between
 
@@ -132,7 +132,7 @@ async def test_undo_log_is_archived_in_passes_of_limited_memory(members, tmp_pat
 
 
 async def test_single_space_may_exceed_the_memory_of_a_pass(members, tmp_path, monkeypatch):
-    monkeypatch.setattr(records, "PASS_BYTES_MAX", 30_000)
+    monkeypatch.setattr(recorder, "PASS_BYTES_MIN", 30_000)
     await play(members, 3)
     source = members.all[0]
     await source.archivist.recorder.end_period()
