@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -21,6 +22,8 @@ from lastgood.listings import StateListing
 from lastgood.memento import exact
 from lastgood.names import is_space_name
 from lastgood.requests import GetTime, ListSpaces, ListStates
+
+_log: Final = logging.getLogger("lastgood.delete")
 
 # The keys of `SpacesDeleted.skipped`.
 PINNED: Final = "pinned"
@@ -128,8 +131,10 @@ async def _find_matches(selection: Selection, criteria: Criteria, advance: Advan
     try:
         etags = {row.space: row.etag async for row in listing}
     except BadRequest:
-        await selection.cluster.door.ask(request)  # An error should quote the condition as the caller wrote it.
-        raise
+        # The narrowed condition may exceed a limit. Any other error recurs, and quotes what the caller wrote.
+        listing = StateListing(selection.cluster, request, decode_and_advance)
+        etags = {row.space: row.etag async for row in listing}
+        _log.warning("the condition is so long that != also matches a boolean that its constant spells, such as 1")
     selection.skipped[UNDECIDABLE] += listing.unknown
     return etags
 

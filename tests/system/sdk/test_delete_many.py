@@ -154,6 +154,15 @@ def test_inequality_skips_a_boolean_that_the_constant_spells(store, prefix):
     assert remaining(store, prefix) == ["true"]
 
 
+def test_condition_that_is_too_long_to_narrow_is_used_as_written(store, prefix, caplog):
+    slots = {f"slot{number}": 5 for number in range(100)}
+    store.put(f"{prefix}full", slots)
+    store.put(f"{prefix}open", slots | {"slot7": 0})
+    store.delete_many(prefix=prefix, where=" and ".join(f"{slot} != 0" for slot in slots))
+    assert remaining(store, prefix) == ["open"]
+    assert caplog.text.count("also matches a boolean") == 1
+
+
 def test_change_after_the_listing_wins(running, store, prefix):
     names = ["claimed", "gone", "pinned", "recreated", "rolled-back", "saved", "undeleted", "untouched"]
     fill(store, prefix, names)
