@@ -14,7 +14,8 @@ from lastgood.connection.endpoints import origin_of
 
 Token: TypeAlias = str | Path | Callable[[], str]
 
-_GENERATED_TOKEN: Final = re.compile(r"lg_[A-Za-z0-9_-]{20,}")  # what `lastgood token new` prints
+# What `lastgood token new` prints, or another long word that has no directory and no extension.
+_LIKELY_TOKEN: Final = re.compile(r"lg_[\w-]{20,}|(?<![\w./+-])[\w+-]{32,}=*(?![\w./+-])")
 
 
 class NoToken(aiohttp.ClientError):
@@ -78,7 +79,7 @@ class Credentials:
 
 def hide_token_in_path(text: str) -> str:
     """Removes a token that was given in place of the path of its file, so that the text can be shown."""
-    return _GENERATED_TOKEN.sub("<a token instead of the path of its file>", text)
+    return _LIKELY_TOKEN.sub("<a token instead of the path of its file>", text)
 
 
 def may_receive_token(url: str, known_hosts: Container[str | None]) -> bool:
