@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from inspect import getattr_static
-from typing import Final, NoReturn
+from typing import TYPE_CHECKING, ClassVar, Final
 
 # Each table maps the right spelling to the names that users guess for it.
 STORE_GUESSES: Final = {
@@ -34,35 +33,42 @@ SPACE_GUESSES: Final = {
     "rollback(to=...)": "restore revert undo",
     "snapshot(label)": "create_snapshot take_snapshot",
     "snapshots(), which returns an iterator": "list_snapshots",
-    "info(), whose lvc is the version": "version lvc",
+    "info().version": "version lvc",
     "repair(name, function, names=[space], since=...) of the store": "repair",
     "delete()": "remove",
 }
-
-
-class _Guess:
-    """A name that a class lacks. Unlike `__getattr__`, it does not slow down the access to all other attributes."""
-
-    def __init__(self, name: str, spelling: str) -> None:
-        self._name = name
-        self._spelling = spelling
-
-    def __get__(self, instance: object, owner: type) -> NoReturn:
-        raise AttributeError(f"{owner.__name__!r} object has no attribute {self._name!r}; use {self._spelling}")
+# Programs may use these attributes, but they exist for the command line and for other parts of the SDK.
+_INTERNAL_NAMES: Final = frozenset(
+    {"ask", "background", "door", "home", "idempotency_key", "settled", "still_served", "stream", "tell_transfer"}
+)
 
 
 class _Guesses:
+    _guesses: ClassVar[Mapping[str, str]]
+
     def __dir__(self) -> list[str]:
-        """Omits the guesses, so that an interactive prompt does not complete them."""
-        return [name for name in super().__dir__() if not isinstance(getattr_static(self, name), _Guess)]
+        """Omits the internal names, so that an interactive prompt does not complete them."""
+        return [name for name in super().__dir__() if name not in _INTERNAL_NAMES]
+
+    if not TYPE_CHECKING:  # A type checker would accept every name.
+
+        def __getattr__(self, name: str) -> object:
+            for spelling, guessed_names in self._guesses.items():
+                if name in guessed_names.split():
+                    raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}; use {spelling}")
+            return object.__getattribute__(self, name)  # raises the original error, which may come from a property
 
 
 class StoreGuesses(_Guesses):
-    """The base of both kinds of `Store`. Its attributes are added at run time, so type checkers still reject them."""
+    """The base of both kinds of `Store`."""
+
+    _guesses = STORE_GUESSES
 
 
 class SpaceGuesses(_Guesses):
     """The base of both kinds of `Space`."""
+
+    _guesses = SPACE_GUESSES
 
 
 @contextmanager
@@ -77,13 +83,3 @@ def explain_change_by_name(spaces: object) -> Iterator[None]:
                 f"to receive one state, use change(function) of space({spaces!r})"
             )
         raise
-
-
-def _add_guesses(base: type, guesses: Mapping[str, str]) -> None:
-    for spelling, names in guesses.items():
-        for name in names.split():
-            setattr(base, name, _Guess(name, spelling))
-
-
-_add_guesses(StoreGuesses, STORE_GUESSES)
-_add_guesses(SpaceGuesses, SPACE_GUESSES)

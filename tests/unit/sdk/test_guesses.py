@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -57,3 +58,28 @@ def test_hints_name_methods_that_exist(owner: type, guesses: dict[str, str]) -> 
     assert [name for names in guesses.values() for name in names.split() if hasattr(owner, name)] == []
     for method in re.findall(r"(\w+)\(", " ".join(guesses)):
         assert hasattr(lastgood.sync.Store, method) or hasattr(lastgood.sync.Space, method), method
+
+
+@pytest.mark.parametrize("owner", [lastgood.Store, lastgood.sync.Store])
+def test_classes_have_no_guessed_method(owner: type) -> None:
+    assert "status" not in dir(owner)
+    with pytest.raises(AttributeError):
+        Mock(spec=owner).load()
+
+
+def test_internal_names_are_hidden_only_from_instances() -> None:
+    store = lastgood.connect("127.0.0.1:7801")
+    assert {"door", "tell_transfer"} <= {*dir(lastgood.Store)} - {*dir(store)}
+    assert callable(store.tell_transfer)
+
+
+def test_error_within_a_property_is_not_replaced() -> None:
+    with pytest.raises(AttributeError, match="no attribute '_state_saver'"):
+        _ = object.__new__(lastgood.Space).state_epoch
+
+
+def test_repr_of_a_store_has_its_endpoints_but_no_token() -> None:
+    expected = "Store http://127.0.0.1:7801,http://127.0.0.1:7802>"
+    assert repr(lastgood.connect("127.0.0.1:7801,127.0.0.1:7802", token="secret")) == f"<lastgood.{expected}"
+    with lastgood.sync.connect("127.0.0.1:7801,127.0.0.1:7802", token="secret") as store:
+        assert repr(store) == f"<lastgood.sync.{expected}"
