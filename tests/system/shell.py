@@ -15,7 +15,8 @@ from typing import Final
 COLUMNS: Final = 80
 SILENCE_S_MAX: Final = 300.0
 # The commands arrive on a pipe, so that their standard input is the terminal. A bell follows each exit status.
-COMMAND_LOOP: Final = r"""while IFS= read -r -d '' -u "$0" _command; do eval "$_command"; printf '\0%s\a' $?; done"""
+COMMAND_LOOP: Final = r"""shopt -s expand_aliases
+while IFS= read -r -d '' -u "$0" _command; do eval "$_command"; printf '\0%s\a' $?; done"""
 END_OF_COMMAND: Final = re.compile(rb"\0(\d+)\a\Z")
 CONTROL: Final = re.compile(r"(\r|\n|\x1b\[[0-9;?]*[a-zA-Z])")
 
@@ -24,6 +25,7 @@ class Shell:
     def __init__(self, directory: Path, environ: dict[str, str]) -> None:
         self._screen_fd, terminal_fd = pty.openpty()
         termios.tcsetwinsize(terminal_fd, (24, COLUMNS))
+        self.has_ended_line = True  # whether the prompt would follow the last output on a line of its own
         read_fd, self._commands_fd = os.pipe()
         self._process = subprocess.Popen(
             ["bash", "-c", COMMAND_LOOP, str(read_fd)],
@@ -46,6 +48,7 @@ class Shell:
             if not select.select([self._screen_fd], [], [], SILENCE_S_MAX)[0]:
                 raise TimeoutError(f"$ {command}\n{received.decode()}")
             received += os.read(self._screen_fd, 65536)
+        self.has_ended_line = received[: end.start()].endswith(b"\n") or end.start() == 0
         return render(received[: end.start()].decode()), int(end[1])
 
     def close(self) -> None:

@@ -10,6 +10,7 @@ import asyncio
 from collections.abc import Callable
 from functools import partial
 from typing import Final, NamedTuple
+from urllib.parse import urlencode
 
 from lastgood.answers import Snapshot, SnapshotPage
 from lastgood.api.snapshots import ListAllSnapshots, ListSnapshots, cursor_position
@@ -48,7 +49,8 @@ class SnapshotListings:
     async def list_all_snapshots(self, args: ListAllSnapshots, reply: Reply) -> None:
         async with self._queue.running_slot():
             page = await self._read_page(args)
-        reply(Answer(200, page))
+        next_query = None if page.next is None else urlencode({"after": page.next})
+        reply(Answer(200, page, next=next_query))
 
     async def _read_page(self, args: ListAllSnapshots) -> SnapshotPage:
         page = SnapshotPage([], args.after)

@@ -297,7 +297,8 @@ class Operation:
     @property
     def is_paginated(self) -> bool:
         """True if a response can have a `Link` header that points to the next page."""
-        return get_origin(self.answer) is list and "limit" in self.http_fields
+        has_cursor_in_body = self.id in ("listStates", "listAllSnapshots", "logState")
+        return has_cursor_in_body or (get_origin(self.answer) is list and "limit" in self.http_fields)
 
     @property
     def summary(self) -> str:

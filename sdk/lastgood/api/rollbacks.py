@@ -83,6 +83,7 @@ class RolledBack(Struct, frozen=True):
     undone: Number of changes rolled back, excluding earlier rollbacks. Absent below feature level 4.
     authors: Authors of these changes, most active first. Only recent changes are attributed; a dry run examines more.
     taken: When the restored snapshot was taken (RFC 3339). Absent if the target was a version.
+    undo: Pass this as `to` to undo the rollback. Absent if the leader runs a release before 0.12.0.
 
     >>> before = await room.snapshot("good")
     >>> written = await room.write(0, b"bad")
@@ -108,6 +109,12 @@ class RolledBack(Struct, frozen=True):
     one_sided_complete: bool | UnsetType = UNSET
     authors_complete: bool | UnsetType = UNSET
     taken: str | UnsetType = UNSET
+    undo: str | UnsetType = UNSET
+
+    @property
+    def version(self) -> int:
+        """Another name for `lvc`: the new version that the rollback created."""
+        return self.lvc
 
     def __repr__(self) -> str:
         return short_repr(self, "to_lvc lvc", "undone left_snapshot one_sided notice")

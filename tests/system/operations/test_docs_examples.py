@@ -51,6 +51,7 @@ ROOT = Path(__file__).resolve().parents[3]
 PAGES = [ROOT / name for name in ("README.md", "CONTRIBUTING.md", "SECURITY.md", "CHANGELOG.md", "sdk/README.md")]
 PAGES += sorted((ROOT / "docs").rglob("*.md"))
 PAGES += [ROOT / "deploy/kubernetes/policy/README.md", ROOT / "examples/repairs/README.md"]
+FIRST_PAGES = [ROOT / name for name in ("README.md", "docs/tutorial.md", "docs/http.md")]
 BLOCK = re.compile(r"^```(\w+)\n(.*?)^```$", re.M | re.S)
 FILE = re.compile(r"# (\w+\.(?:py|yaml))\n")
 QUOTED = re.compile(r"# (\w+/[\w/]+\.py)\n")
@@ -151,7 +152,9 @@ def open_shell(cluster: TestCluster, home: Path) -> Shell:
     return Shell(home, environ)
 
 
-def run_transcript(block: str, shell: Shell, cluster: TestCluster, home: Path) -> list[Step]:
+def run_transcript(
+    block: str, shell: Shell, cluster: TestCluster, home: Path, *, needs_line_ends: bool = False
+) -> list[Step]:
     """Returns the steps with their real output, in which the addresses and paths are those of the manual."""
     addresses = {f"127.0.0.1:780{n}": url.removeprefix("http://") for n, url in enumerate(cluster.endpoints, 1)}
     paths = {DOCUMENTED_HOME: str(home), f"{DOCUMENTED_HOME}/.local/state/lastgood": str(cluster.folder)}
@@ -162,6 +165,7 @@ def run_transcript(block: str, shell: Shell, cluster: TestCluster, home: Path) -
             command = command.replace(documented, real)
         output, status = shell.run(command)
         assert status == 0, f"$ {command}\n{output}"
+        assert shell.has_ended_line or not needs_line_ends, f"the output runs into the prompt: {command}"
         for documented, real in (addresses | paths).items():
             output = output.replace(real, documented)
         steps.append(Step(step.command, without_incidental_lines(output)))
@@ -221,7 +225,9 @@ async def run_page(page: Path, cluster: TestCluster, home: Path, monkeypatch: py
             if language == "python":
                 await run_python(block, names, cluster, home)
             elif language == "console":
-                steps += await asyncio.to_thread(run_transcript, block, shell, cluster, home)
+                steps += await asyncio.to_thread(
+                    run_transcript, block, shell, cluster, home, needs_line_ends=page in FIRST_PAGES
+                )
             elif language == "yaml" and (name := FILE.match(block)):
                 (home / name[1]).write_text(block)
     check_transcripts(page, steps)
