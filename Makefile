@@ -40,7 +40,7 @@ help:
 	@echo "  format             Format the code and fix simple lint errors"
 	@echo "  lint               Check formatting, style and types"
 	@echo "  check              Run lint and the layer, unit and contract tests"
-	@echo "  test               Test each guarantee (5 minutes)"
+	@echo "  test               Test each guarantee"
 	@echo "  reference          Regenerate the reference pages in docs/"
 	@echo "  regenerate         Regenerate the pages, unreleased golden files and data"
 	@echo "  record-release     Record this commit for the compatibility tests"
@@ -142,7 +142,7 @@ bench-transfer: setup
 
 # Reports medians over RUNS runs, with PLAYERS players in the room.
 bench-hotupdate: setup
-	@$(BIN)/python -m benchmarks hotupdate --page docs/internals/measurements.md $(RUNS:%=--runs %) $(PLAYERS:%=--players %) $(FOLDER:%=--folder %)
+	@$(BIN)/python -m benchmarks hotupdate $(RUNS:%=--runs %) $(PLAYERS:%=--players %) $(FOLDER:%=--folder %)
 
 # Runs a game room with PLAYERS players, and updates its code five times.
 example: $(SERVER_STAMP)

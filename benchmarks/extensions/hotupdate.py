@@ -42,7 +42,7 @@ def main(arguments: list[str]) -> int:
     parser.add_argument("parts", nargs="*", metavar="PART", help=f"of {', '.join(PARTS)}; default: all")
     parser.add_argument("--seconds", type=float, default=3.0, help="for each measure (default 3)")
     parser.add_argument("--players", type=int, default=1000, help="of the room (default 1000)")
-    parser.add_argument("--page", type=Path, help="write the table into this file, docs/internals/measurements.md")
+    parser.add_argument("--page", type=Path, help="write the table into this Markdown file")
     parser.add_argument("--draw-only", action="store_true", help="measure nothing: draw --page from --results")
     given = parser.parse_args(arguments)
     unknown = [part for part in given.parts if part not in PARTS]

@@ -56,7 +56,8 @@ def commands_page() -> str:
     page = (
         f"# Commands\n\n{GENERATED_NOTICE} Run a command with `--help` to see examples.\n\n"
         f"{markdown_table(('section', 'commands'), _command_index(commands))}\n"
-        f"## Common options\n\nEach command lists the ones that it accepts.\n\n{_options_table(shared_options)}"
+        f"## Common options\n\nA command accepts all of these, unless its description says otherwise.\n\n"
+        f"{_options_table(shared_options)}"
     )
     for title, names in SECTIONS.items():
         page += f"\n## {title}\n"
@@ -82,8 +83,9 @@ def _command_section(command: click.Command, context: click.Context, shared_opti
     options = _options(command, context)
     if own_options := [option for option in options if option not in shared_options]:
         section += f"\n{_options_table(own_options)}"
-    if shared_names := [f"`{name.split()[0]}`" for name, text in shared_options if (name, text) in options]:
-        section += f"\n[Common options](#common-options): {', '.join(shared_names)}.\n"
+    shared_names = [f"`{name.split()[0]}`" for name, text in shared_options if (name, text) in options]
+    if len(shared_names) < len(shared_options):
+        section += f"\n[Common options](#common-options): {', '.join(shared_names) or 'none'}.\n"
     return section
 
 

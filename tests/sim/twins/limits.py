@@ -1,4 +1,4 @@
-"""The limits on retained data that a seed can make tiny. docs/internals/testing.md lists those that are not covered."""
+"""The limits on retained data that a seed can make tiny. docs/internals/bounds.md lists those that are not covered."""
 
 from __future__ import annotations
 

@@ -21,10 +21,15 @@ def test_reference_page_is_up_to_date(name):
 
 
 def test_command_reference_lists_each_option_under_its_command():
-    sections = dict(section.split("\n", 1) for section in PAGES["commands.md"]().split("\n### ")[1:])
+    introduction, *commands = PAGES["commands.md"]().split("\n### ")
+    common = set(re.findall(r"^\| `(--[\w-]+)", introduction, flags=re.MULTILINE))
+    sections = dict(section.split("\n", 1) for section in commands)
     for command, context in runnable_commands(cli, click.Context(cli, info_name="lastgood")):
         listed = set(re.findall(r"--[\w-]+", sections[context.command_path]))
         options = [option for option in command.params if isinstance(option, click.Option) and not option.hidden]
+        if "[Common options]" not in sections[context.command_path]:
+            assert common <= {name for option in options for name in option.opts}, context.command_path
+            listed |= common
         assert [option.name for option in options if listed.isdisjoint(option.opts)] == [], context.command_path
 
 
