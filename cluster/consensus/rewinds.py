@@ -32,6 +32,7 @@ class RewindDetector:
     def __init__(self, core: CoreState, membership: Membership) -> None:
         self._core = core
         self._membership = membership
+        self.is_contradicted = False  # whether a leader lacks an entry that this node has committed
         self._peer_promises: dict[str, tuple[str, int, int]] = {}  # peer -> incarnation, term, index in that term
         log = core.journal
         self._start_term = log.term
@@ -93,6 +94,7 @@ class RewindDetector:
         """Stops following a leader whose log lacks the entry that this node has committed at `index`."""
         name = self._core.settings.node_id
         core = self._core
+        self.is_contradicted = True
         if self._membership.opening_index is None and not core.state_invalid:
             self._membership.rewound = (
                 f"{name} began to found another cluster before it heard of {leader.id}'s. Nothing is lost. Stop it, "
