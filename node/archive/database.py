@@ -54,10 +54,10 @@ class Database:
         self.recorded_bytes = 0  # the growth through new history since the file was opened; see `counting_growth`
         if not stored_version:
             connection.executescript(f"BEGIN;{tables}PRAGMA user_version={version};COMMIT")
-        execute(NEWEST_CHANGE_TABLE)
 
     def note_change(self, change: Stamp) -> None:
         """Records the log entry of a change that the file receives, unless it already has a later one."""
+        self.execute(NEWEST_CHANGE_TABLE)  # Opening an older file must not write, because the disk may be full.
         self.execute(
             "INSERT INTO newest_change VALUES(1, ?, ?, ?) ON CONFLICT(id) DO UPDATE SET (log_index, at_ms, crc) = "
             "(excluded.log_index, excluded.at_ms, excluded.crc) WHERE excluded.log_index > log_index",

@@ -12,6 +12,7 @@ from lastgood_server.node.archive.blocks import Block, DamagedBlock, EncodedBloc
 from lastgood_server.node.archive.file import CORRUPT_COPIES_MAX, DAMAGED_DIRECTORY
 from lastgood_server.node.archive.offline import verify_archive
 from lastgood_server.node.archive.runs import ChangesDatabase
+from lastgood_server.node.archive.sampling import SamplesDatabase
 from lastgood_server.node.log.commands import Tx
 from tests.unit.cluster.archive.members import (
     DAY_S,
@@ -66,6 +67,16 @@ async def test_period_that_fails_is_written_again(cluster_of, monkeypatch, faili
     await members.wait(5)
     assert await members.fill() == ["complete"] and not member.archive.losses
     await assert_has_everything(members, member)
+
+
+@pytest.mark.parametrize("database_class", [ChangesDatabase, SamplesDatabase])
+def test_file_of_0_11_opens_on_a_full_disk(tmp_path, database_class):
+    with closing(sqlite3.connect(tmp_path / "file.sqlite")) as connection:
+        database_class(connection).commit()
+        connection.executescript("DROP TABLE IF EXISTS newest_change; VACUUM")
+    with closing(sqlite3.connect(tmp_path / "file.sqlite")) as connection:
+        connection.execute("PRAGMA max_page_count=1")  # SQLite raises this limit to the current size.
+        assert database_class(connection).uids(after_uid=0, limit=1) == []
 
 
 @pytest.mark.parametrize("name", ["changes.sqlite", "archive.sqlite"])
