@@ -67,11 +67,10 @@ def read_newest_changes(directory: Path, open_file: OpenReadOnly = open_read_onl
     changes = {}
     for name in (CHANGES_FILE, SAMPLES_FILE):
         with suppress(sqlite3.Error, OSError, *DECODING_ERRORS), open_file(directory / name) as connection:
-            change = _noted_change(connection)
-            if change is None and name == CHANGES_FILE:
-                change = _last_change_of_newest_space(connection)
-            if change is not None:
+            if (change := _noted_change(connection)) is not None:
                 changes[name] = change
+            if name == CHANGES_FILE and (change := _last_change_of_newest_space(connection)) is not None:
+                changes[name] = max(change, changes.get(name, change))
     return changes
 
 
@@ -83,7 +82,7 @@ def _noted_change(connection: sqlite3.Connection) -> Stamp | None:
 
 
 def _last_change_of_newest_space(connection: sqlite3.Connection) -> Stamp | None:
-    """Scans the spaces of a changes file from a release before 0.12.0, which did not note its newest change."""
+    """Finds the newest change of a release before 0.12.0, which notes none, even if it runs after a downgrade."""
     newest_uid = "SELECT uid FROM space WHERE streak > 0 ORDER BY made_ms DESC LIMIT 1"
     row = connection.execute(f"SELECT * FROM run WHERE uid = ({newest_uid}) ORDER BY lvc DESC LIMIT 1").fetchone()
     run = None if row is None else Run.read(row)
