@@ -16,6 +16,7 @@ import lastgood.sync
 from lastgood_server.node.archive.file import DAMAGED_DIRECTORY
 from lastgood_server.node.archive.worker import CHANGES_FILE, SAMPLES_FILE
 from lastgood_server.tools.local import LocalCluster
+from tests.compat.releases import LEVELS, environ_of, today
 from tests.system.contract_client import Client
 from tests.system.recovering import recover, set_cluster
 from tests.system.users import User, listens, make_leader
@@ -108,7 +109,7 @@ def test_archive_with_lost_changes_is_set_aside(started, nodes: int, is_from_old
     if is_from_older_release:
         for name in ARCHIVE_FILES:
             with closing(sqlite3.connect(directories[0] / name)) as connection:
-                connection.execute("DROP TABLE newest_change")
+                connection.execute("DROP TABLE IF EXISTS newest_change")
     for earlier_ms in (1, 2):
         (directories[0] / DAMAGED_DIRECTORY).mkdir(exist_ok=True)
         (directories[0] / DAMAGED_DIRECTORY / f"{earlier_ms}-{CHANGES_FILE}").write_bytes(b"corrupt")
@@ -187,6 +188,7 @@ def test_node_with_the_lost_writes_keeps_its_archive_but_shares_none_of_it(start
     reused_lvc = min(write_versions(cluster, "stock", "tuesday"))
     cluster.start(["n1"])
     assert "A majority is lost" in wait_for_disk_problem(cluster, "n1")
+    until(lambda: "A majority is lost" in (cluster.folder / "n1" / "node.log").read_text())
     cluster.stop(["n2", "n3"])
     for node_id in ("n2", "n3"):
         Path(cluster.node(node_id).data, CHANGES_FILE).unlink()
@@ -198,6 +200,75 @@ def test_node_with_the_lost_writes_keeps_its_archive_but_shares_none_of_it(start
     recover(cluster, "n1", "games-2")
     start(cluster, ["n1"])
     assert_versions(cluster, "n1", "stock", versions | newer_versions)
+
+
+@pytest.mark.slow
+def test_node_with_an_older_disk_still_shares_its_history(started) -> None:
+    cluster = started(nodes=3, settings=SETTINGS)
+    versions = write_versions(cluster, "stock", "monday")
+    copy_disks(cluster)
+    with connect(cluster) as store:
+        make_leader(store, "n1")
+    write_versions(cluster, "other", "tuesday")
+    until(
+        lambda: all(node["lag_entries"] == 0 for node in client_of(cluster, "n1").good("GET", "/v1/cluster")["nodes"])
+    )
+    cluster.stop(["n3"])
+    restore_disk(cluster, "n3")
+    cluster.start(["n3"])
+    assert "is an older one" in wait_for_disk_problem(cluster, "n3")
+    cluster.stop(["n1", "n2"])
+    for node_id in ("n1", "n2"):  # Only n3 has the history now.
+        Path(cluster.node(node_id).data, CHANGES_FILE).unlink()
+    start(cluster, ["n1", "n2"])
+    until(
+        lambda: client_of(cluster, "n1").ask("GET", f"/v1/spaces/stock/data?at=version:{min(versions)}").status == 200
+    )
+    assert_versions(cluster, "n1", "stock", versions)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_restored", [False, True])
+def test_changes_that_were_archived_during_a_downgrade_are_checked(tmp_path: Path, is_restored: bool) -> None:
+    settings = SETTINGS | {"level_max": LEVELS["0.11.0"]}
+    created = LocalCluster.create(tmp_path / "cluster", nodes=1, settings=settings, env=environ_of("0.11.0"))
+    with created.up() as old, today(old) as new:
+        old.stop()
+        start(new)
+        versions = write_versions(new, "stock", "monday")
+        stop_when_current(new)
+        start(old)
+        copy_disks(old)
+        versions |= write_versions(old, "stock", "tuesday")
+        stop_when_current(old)
+        directory = Path(old.node("n1").data)
+        if is_restored:
+            restore_disk(old, "n1", newer_files=ARCHIVE_FILES)
+        start(new)
+        if is_restored:
+            versions = write_versions(new, "stock", "wednesday")
+        assert_versions(new, "n1", "stock", versions)
+        assert bool(files_set_aside(directory)) == is_restored
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_archive_newer", [False, True])
+def test_verify_and_recover_warn_before_the_archive_is_set_aside(started, is_archive_newer: bool) -> None:
+    cluster = started(settings=SETTINGS)
+    user = User(cluster, cluster.folder)
+    write_versions(cluster, "stock", "monday")
+    copy_disks(cluster)
+    write_versions(cluster, "stock", "lost")
+    stop_when_current(cluster)
+    directory = restore_disk(cluster, "n1", newer_files=ARCHIVE_FILES if is_archive_newer else ())
+    verify_output = user.run("verify", directory, code=int(is_archive_newer))
+    assert ("Restoring all disks" in verify_output) == is_archive_newer
+    recover_output = user.run("recover", directory, "--as", "games-2", "--yes")
+    assert ("loses all archived history" in recover_output) == is_archive_newer
+    set_cluster(cluster, "n1", "games-2")
+    start(cluster)
+    assert_versions(cluster, "n1", "stock", write_versions(cluster, "stock", "tuesday"))
+    assert bool(files_set_aside(directory)) == is_archive_newer
 
 
 @pytest.mark.slow

@@ -13,6 +13,8 @@ from lastgood_server.cluster.storage.directory_lock import DirectoryLock, Folder
 from lastgood_server.cluster.storage.save_marker import is_save
 from lastgood_server.cluster.storage.startup_errors import FolderDamaged
 from lastgood_server.cluster.system import real_system
+from lastgood_server.node.archive.file import DAMAGED_DIRECTORY
+from lastgood_server.node.archive.offline import read_newest_changes
 from lastgood_server.node.log.levels import LEVEL
 from lastgood_server.tools.cli.client import Failure, as_usage_error, json_option
 from lastgood_server.tools.cli.inputs import confirm_or_abort
@@ -22,7 +24,7 @@ from lastgood_server.tools.cli.nodes.recover_storage import (
     inspect_survivor,
     recover_as_new_cluster,
 )
-from lastgood_server.tools.cli.output import Output
+from lastgood_server.tools.cli.output import Output, warn
 from lastgood_server.wal.checks import Corrupt, FailStop
 from lastgood_server.wal.disk import RealDisk
 
@@ -53,6 +55,12 @@ def recover(directory: Path, cluster_id: str | None, yes: bool, as_json: bool) -
         survivor = inspect_survivor(system, str(directory))
         _check_new_id(new_id, survivor)
         _explain_consequences(new_id, survivor)
+        if any(index > survivor.last_index for index, _ in read_newest_changes(directory).values()):
+            warn(
+                f"the archive of {survivor.node_id} is newer than its journal, so the new cluster loses all archived "
+                f"history: the node will move its archive to {DAMAGED_DIRECTORY}/. Spaces and snapshots are preserved. "
+                "To keep the history, recover another node, or a copy that was made while the node was stopped"
+            )
         if not yes:
             confirm_or_abort("Continue?")
         recover_as_new_cluster(system, str(directory), new_id)
