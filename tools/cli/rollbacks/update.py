@@ -22,6 +22,7 @@ from lastgood.moments import time_text
 from lastgood.names import is_space_name
 from lastgood.requests import ListUpdates
 from lastgood.routes.key_layout import ROUTES_PREFIX
+from lastgood_server.node.log.results import FORGOTTEN_UPDATE_HINT
 from lastgood_server.tools.cli.argument_types import LABEL, LVC_MAX, SPACE, Duration, Integer
 from lastgood_server.tools.cli.client import Client, client_options, retry_while_guarded
 from lastgood_server.tools.cli.output import Output, format_count, format_local_time, format_moment, shell_quote
@@ -197,10 +198,11 @@ async def _confirm(store: lastgood.Store, update_id: int) -> lastgood.Update:
 
 
 async def _newest_with_label(store: lastgood.Store, label: str) -> lastgood.Update:
-    matches = [update for update in await store.updates.list(limit=LIST_MAX) if update.label == label]
-    if not matches:
-        raise lastgood.NotFound(f"there is no update {label!r}, or it ended long ago")
-    return matches[0]
+    update: lastgood.Update
+    async for update in iterate_listing(store.ask, ListUpdates(limit=LIST_MAX), "before", attrgetter("id")):
+        if update.label == label:
+            return update
+    raise lastgood.NotFound(f"there is no update {label!r}, or it ended long ago{FORGOTTEN_UPDATE_HINT}")
 
 
 async def _find_open_update(out: Output, store: lastgood.Store, name: str) -> int:
@@ -244,8 +246,11 @@ async def _updates_covering_new_space(
 async def list_all_updates(store: lastgood.Store, *, only_open: bool = False) -> list[lastgood.Update]:
     """Lists every retained update that may cover the token's spaces, even if it covers other data too."""
     request = ListUpdates(limit=LIST_MAX, state="open" if only_open else UNSET, shared=True)
+    is_fleet = await store.fleet() is not None
     try:
-        if await store.fleet() is not None:  # A fleet merges the pages of its clusters, and its cursors can expire.
+        # Over HTTP, an older node refuses at once. On the stream, the client would try every node, even a silent one.
+        await store.door.ask(replace(request, limit=1))
+        if is_fleet:  # A fleet merges the pages of its clusters, and its cursors can expire.
             updates: list[lastgood.Update] = await store.ask(replace(request, limit=sys.maxsize))
             return updates
         return [update async for update in iterate_listing(store.ask, request, "before", attrgetter("id"))]
