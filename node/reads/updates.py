@@ -56,15 +56,22 @@ class UpdateReader(Reader):
         return update_id <= self.newest_id and self.find(update_id) is None
 
     def list_newest(
-        self, name: str | None, *, before: int | None = None, limit: int = 100, only_open: bool = False
+        self,
+        name: str | None,
+        *,
+        before: int | None = None,
+        limit: int = 100,
+        only_open: bool = False,
+        resolves_labels: bool = False,
     ) -> list[UpdateInfo] | Refusal:
         """Lists the updates with IDs below `before`, newest first.
 
-        `name` restricts them to those covering that space.
+        `name` restricts them to those covering that space. For `resolves_labels`, see `UpdateTable.newest`.
         """
         updates = self.registry.updates
         if name is None:
-            return updates.newest(sorted(updates.open) if only_open else None, before=before, limit=limit)
+            open_ids = sorted(updates.open) if only_open else None
+            return updates.newest(open_ids, before=before, limit=limit, resolves_labels=resolves_labels)
         space = self.registry.find_covered_or_existing(name)
         if space is None:
             return unknown_space(name)
@@ -73,7 +80,7 @@ class UpdateReader(Reader):
             for update_id in updates.ids_covering(space.name, space.uid)
             if not only_open or update_id in updates.open
         ]
-        return updates.newest(update_ids, before=before, limit=limit, space=space.name)
+        return updates.newest(update_ids, before=before, limit=limit)
 
     def get_or_refuse(self, update_id: int, name: str | None) -> UpdateInfo | Refusal:
         """Returns an update by ID. If `name` is given, the update must cover that space."""

@@ -153,11 +153,11 @@ def displacement_notice(space: SpaceState, at_ms: int) -> str | msgspec.UnsetTyp
 
 def find_update_snapshot(registry: Registry, space: SpaceState, update: str) -> SnapshotState | Refusal:
     """Returns the snapshot that an update took of the space. `update` is an ID, or a label for its newest update."""
-    for update_id in reversed(registry.updates.ids_covering(space.name, space.uid)):
-        info = registry.updates.find(update_id)
-        if info is None or update not in (info.label, str(update_id)):
+    for info in registry.updates.by_precedence(registry.updates.ids_covering(space.name, space.uid)):
+        update_id = info.id
+        if update not in (info.label, str(update_id)):
             continue
-        if update == info.label and registry.updates.is_superseded_in(info, space.name):
+        if update == info.label and registry.updates.overflow.is_superseded(info):
             break
         snapshot_id_by_bulk_seq = dict(space.taken)
         snapshot_ids = [part.snapshot for part in info.parts if part.uid == space.uid]

@@ -4,12 +4,13 @@ An update enters it when newer ones displace it from the first allowance (update
 tenant that holds the most loses its oldest update, so a busy tenant displaces only its own.
 
 An update may therefore be forgotten before an older one with the same label, which that label must not denote instead.
-As long as such an older update is retained, `forgotten_labels` records which spaces the forgotten one covered.
+If the two overlap, the older one is marked as *superseded*. Otherwise, the label still denotes it for its own spaces.
 """
 
 from __future__ import annotations
 
 import heapq
+from bisect import bisect_left, insort
 from collections import Counter
 from typing import Final, NamedTuple
 
@@ -18,8 +19,6 @@ from msgspec import UNSET
 from lastgood_server.node.log.results import UpdateInfo
 from lastgood_server.node.tables.rows import Rows
 
-# Apply depends on these: a change needs a new feature level (node/log/levels.py).
-SCOPES_PER_LABEL_MAX: Final = 64
 # A *scope* is a prefix, or a name followed by this character, which no name contains.
 NAME_END: Final = " "
 
@@ -29,6 +28,7 @@ class UpdateTenant(NamedTuple):
 
     name: str = ""
     is_in_overflow: bool = False
+    is_superseded: bool = False
 
 
 class UpdateOverflow:
@@ -36,20 +36,25 @@ class UpdateOverflow:
 
     def __init__(self) -> None:
         self.tenants = Rows[int, UpdateTenant]()  # by update ID
-        self.forgotten_labels = Rows[str, dict[str, int]]()  # label -> scope -> ID of the newest forgotten update
+        # label -> ID of its newest forgotten update, as long as an older update with that label is retained
+        self.forgotten_labels = Rows[str, int]()
+        self.ids: set[int] = set()
+        # label -> scope -> ascending IDs of the updates that are not superseded
+        self._ids_by_scope: dict[str, dict[str, list[int]]] = {}
         self.space_count = 0
         self._space_counts = Counter[str]()  # by tenant
         self._end_orders: dict[str, list[tuple[int, int]]] = {}  # by tenant: heap of (log index of the end, ID)
 
     def __contains__(self, update_id: int) -> bool:
-        return self.tenants.rows.get(update_id, UpdateTenant()).is_in_overflow
+        return update_id in self.ids
 
-    def has_forgotten(self, label: str, scope: str, *, after_id: int = 0) -> bool:
-        """Returns whether a forgotten update with this label and a higher ID is recorded that may overlap `scope`."""
-        return any(
-            forgotten_id > after_id and (scope.startswith(forgotten_scope) or forgotten_scope.startswith(scope))
-            for forgotten_scope, forgotten_id in self.forgotten_labels.rows.get(label, {}).items()
-        )
+    def is_superseded(self, info: UpdateInfo) -> bool:
+        """Returns whether a newer update with the same label, which overlapped this one, has been forgotten."""
+        return info.id in self.ids and self.tenants.rows[info.id].is_superseded
+
+    def has_forgotten_newer(self, info: UpdateInfo) -> bool:
+        """Returns whether the update is in the overflow, and any newer one with its label has been forgotten."""
+        return info.id in self.ids and self.forgotten_labels.rows.get(info.label, 0) > info.id
 
     def add(self, info: UpdateInfo) -> None:
         """Accepts an update that has been displaced from the first allowance."""
@@ -59,6 +64,10 @@ class UpdateOverflow:
 
     def index(self, info: UpdateInfo) -> None:
         tenant = self.tenants.rows[info.id].name
+        self.ids.add(info.id)
+        if not self.is_superseded(info):
+            for scope in _scopes_of(info):
+                insort(self._ids_by_scope.setdefault(info.label, {}).setdefault(scope, []), info.id)
         self.space_count += info.counted_spaces
         self._space_counts[tenant] += info.counted_spaces
         heapq.heappush(self._end_orders.setdefault(tenant, []), (info.ended_index or 0, info.id))
@@ -68,6 +77,9 @@ class UpdateOverflow:
         tenant = min(self._end_orders, key=lambda name: (-self._space_counts[name], self._end_orders[name][0]))
         _, update_id = heapq.heappop(self._end_orders[tenant])
         info = ended[update_id]
+        if not self.is_superseded(info):
+            self._unindex_scopes(info)
+        self.ids.remove(update_id)
         self.tenants.drop(update_id)
         self.space_count -= info.counted_spaces
         self._space_counts[tenant] -= info.counted_spaces
@@ -75,37 +87,48 @@ class UpdateOverflow:
             del self._end_orders[tenant], self._space_counts[tenant]
         return info
 
-    def record_forgotten(self, info: UpdateInfo, oldest_retained_id: int | None) -> None:
-        """Records the scopes of a forgotten update, given the oldest update with its label that is still retained."""
-        old_scopes = self.forgotten_labels.rows.get(info.label, {})
-        scopes = {}
-        if oldest_retained_id is not None:
-            scopes = {scope: update_id for scope, update_id in old_scopes.items() if update_id > oldest_retained_id}
-            if info.id > oldest_retained_id:
-                scopes |= {scope: max(info.id, scopes.get(scope, 0)) for scope in _scopes_of(info)}
-        if scopes:
-            self.forgotten_labels.put(info.label, _shortened(scopes))
-        elif old_scopes:
+    def record_forgotten(self, info: UpdateInfo, oldest_retained_id: int | None, ended: dict[int, UpdateInfo]) -> None:
+        """Records an evicted update, given the oldest update with its label that is still retained."""
+        newest_forgotten_id = max(info.id, self.forgotten_labels.rows.get(info.label, 0))
+        if oldest_retained_id is not None and oldest_retained_id < newest_forgotten_id:
+            self.forgotten_labels.put(info.label, newest_forgotten_id)
+            for update_id in self._older_overlapping_ids(info):
+                self._unindex_scopes(ended[update_id])
+                self.tenants.put(update_id, self.tenants.rows[update_id]._replace(is_superseded=True))
+        elif info.label in self.forgotten_labels.rows:
             self.forgotten_labels.drop(info.label)
 
-    def restore(self, tenants: dict[int, UpdateTenant], forgotten_labels: dict[str, dict[str, int]]) -> None:
+    def _older_overlapping_ids(self, info: UpdateInfo) -> list[int]:
+        """Returns the older updates with the same label that overlap this one, and are not yet superseded."""
+        ids_by_scope = self._ids_by_scope.get(info.label, {})
+        own_scopes = _scopes_of(info) | {part.space + NAME_END for part in info.parts}
+        scopes = {scope[:length] for scope in own_scopes for length in range(len(scope) + 1)}
+        if info.spaces and info.prefix is not UNSET:  # It does not list the spaces under its prefix.
+            scopes.update(scope for scope in ids_by_scope if scope.startswith(info.prefix))
+        older_ids: set[int] = set()
+        for scope in scopes & ids_by_scope.keys():
+            ids = ids_by_scope[scope]
+            older_ids.update(ids[: bisect_left(ids, info.id)])
+        return sorted(older_ids)
+
+    def _unindex_scopes(self, info: UpdateInfo) -> None:
+        for scope in _scopes_of(info):
+            ids_by_scope = self._ids_by_scope[info.label]
+            ids_by_scope[scope].remove(info.id)
+            if not ids_by_scope[scope]:
+                del ids_by_scope[scope]
+            if not ids_by_scope:
+                del self._ids_by_scope[info.label]
+
+    def restore(self, tenants: dict[int, UpdateTenant], forgotten_labels: dict[str, int]) -> None:
         """Loads the rows of a checkpoint. `UpdateTable.restore` must run next."""
         self.tenants.rows.update(tenants)
+        self.ids.update(update_id for update_id, tenant in tenants.items() if tenant.is_in_overflow)
         self.forgotten_labels.rows.update(forgotten_labels)
 
 
-def _scopes_of(info: UpdateInfo) -> list[str]:
-    """Returns the scopes of an update. One that covers only keys gets a scope that overlaps only the empty prefix."""
+def _scopes_of(info: UpdateInfo) -> set[str]:
+    names = {part.space + NAME_END for part in info.parts}
     if info.prefix is UNSET:
-        return [part.space + NAME_END for part in info.parts] or [NAME_END]
-    return [info.prefix, *(part.space + NAME_END for part in info.parts if not part.space.startswith(info.prefix))]
-
-
-def _shortened(scopes: dict[str, int]) -> dict[str, int]:
-    """Shortens the longest scopes until few enough remain. This can only make more labels fail."""
-    by_age = sorted(scopes.items(), key=lambda item: item[1])  # Where scopes merge, the newest ID prevails.
-    length = max(map(len, scopes))
-    while len(scopes) > SCOPES_PER_LABEL_MAX:
-        length -= 1
-        scopes = {scope[:length]: update_id for scope, update_id in by_age}
-    return dict(sorted(scopes.items()))
+        return names
+    return {info.prefix, *(name for name in names if not name.startswith(info.prefix))}

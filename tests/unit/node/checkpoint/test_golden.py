@@ -250,7 +250,7 @@ def test_tenants_of_keys_and_updates_match_golden_file(tmp_path):
         node.apply(CreateSpaceOp(tenant, ident=Authored(author, Key(tenant, b"f" * 16))), now_ms=1_000)
         node.apply(OpenUpdateOp("v2", 5_000, [tenant], ident=Authored(author)), AbortUpdateOp(update_id), now_ms=1_000)
     node.checkpoint()
-    assert node.machine.registry.updates.overflow.forgotten_labels.rows == {"v2": {"game ": 2}}
+    assert node.machine.registry.updates.overflow.forgotten_labels.rows == {"v2": 2}
     rows = listing(node, ("key", "update_tenant", "forgotten_label"))
     assert_golden(GOLDEN.parent / "checkpoint-tenants.txt", rows, level=TENANT_SHARES)
 
