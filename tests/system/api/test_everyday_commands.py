@@ -153,6 +153,26 @@ def test_details_and_errors_say_version_only_on_a_terminal(
     assert f"is at {word} 1, not 7" in error.lower()
 
 
+@pytest.mark.parametrize(("is_terminal", "word"), [(True, "version"), (False, "lvc")])
+def test_bisect_and_selective_rollback_say_version_only_on_a_terminal(
+    user: User, space: str, monkeypatch: pytest.MonkeyPatch, is_terminal: bool, word: str
+) -> None:
+    monkeypatch.setattr(_NamedTextIOWrapper, "isatty", lambda _: is_terminal)
+    user.run("put", space, '{"gold": 17}')
+    assert f"the state of {word}:1 passes" in user.run("bisect", space, "--check", "true", code=1)
+    assert f"none differs from {word}:1" in user.run("rollback", space, "--to", "version:1", "--only", "gold")
+
+
+def test_duration_that_is_not_a_label_suggests_a_relative_time(user: User, space: str) -> None:
+    user.run("put", space, '{"gold": 17}')
+    for selection in ([space], ["--prefix", space], [space, "--only", "gold"]):
+        assert "Did you mean '1m ago'?" in user.run("rollback", *selection, "--to", "1m", code=1)
+    assert "Did you mean" not in user.run("rollback", space, "--to", "good", code=1)
+    assert "Did you mean" not in user.run("snapshot", "show", space, "1m", code=1)
+    user.run("snapshot", "create", space, "--label", "1m")
+    user.run("rollback", space, "--to", "1m")
+
+
 def test_pipe_prints_the_released_spellings_of_moments(user: User, space: str) -> None:
     user.run("put", space, '{"gold": 17}')
     (user.folder / "bad.json").write_text('{"gold": -1}')

@@ -406,7 +406,8 @@ class Watcher:
             print_line(json.dumps({**document, "exit_status": status, "took_s": elapsed_s}))
         else:
             outcome = "done" if status == 0 else f"exit status {status}, will retry"
-            print_line(f"{options.space}: lvc {document['lvc']}, {size} bytes: {outcome}")
+            version_word = "version" if sys.stdout.isatty() else "lvc"
+            print_line(f"{options.space}: {version_word} {document['lvc']}, {size} bytes: {outcome}")
 
 
 def print_line(text: str, stream: IO[str] | None = None) -> None:
