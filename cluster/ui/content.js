@@ -82,10 +82,9 @@ export function Content({ space, at, lvc, length }) {
   if (value.kind === "database") return html`<${Database} ...${viewProps} />`;
   if (value.kind === "state") {
     const savedLvc = at.startsWith("lvc:") ? Number(at.slice(4)) : 0;
-    return html`<div class="panes">
-      ${!isLive && html`<div class="stack">
-        ${savedLvc > 1 && html`<${SaveChanges} space=${space} lvc=${savedLvc} />`}
-        <${StateChanges} ...${viewProps} /></div>`}
+    return html`<div class="stack">
+      ${savedLvc > 1 && html`<${SaveChanges} space=${space} lvc=${savedLvc} />`}
+      ${!isLive && html`<${StateChanges} ...${viewProps} />`}
       <${StateViewer} ...${viewProps} /></div>`;
   }
   return html`${!isLive && html`<${PageChanges} ...${viewProps} />`}<${Bytes} head=${value.head} isLive=${isLive} length=${length} />`;

@@ -7,7 +7,7 @@ import { CancelButton, Dialog, ErrorMessage, OutdatedPreview, rollbackButtonLabe
 import { FieldChanges } from "./state.js";
 import { previewRollback, useRollback } from "./rollback-many.js";
 import { ReversalDialog } from "./undo.js";
-import { FullRollbackCosts, RepairHint, SelectiveRollbackCosts, SnapshotTime, Warnings } from "./warnings.js";
+import { Details, FullRollbackCosts, SelectiveRollbackCosts, SnapshotTime, Verdict, Warnings } from "./warnings.js";
 
 const SPACES_SHOWN = 20;
 const AUTHORS_SHOWN = 3;
@@ -36,8 +36,7 @@ function describeOrigin({ versions, at, lvc }) {
 /** Warns that a field rollback may include valid values. */
 function caveat({ only, where }, suggestion) {
   if ((only || suggestion) && !where) {
-    return html`There is no condition, so undamaged values${only && ` of ${only}`} would be rolled back too.${" "}
-      <code>lastgood repair</code> can correct only the damaged ones.`;
+    return `There is no condition, so undamaged values${only ? ` of ${only}` : ""} would be rolled back too.`;
   }
   return suggestion?.baseline_saves > 0 && where === suggestion.where
     && "The compared saves have this change too, so the condition may also match valid values.";
@@ -45,21 +44,23 @@ function caveat({ only, where }, suggestion) {
 
 function Preview({ report, body, suggestion }) {
   const { spaces } = report;
+  const caveatText = caveat(body, suggestion);
   return html`<div id="dry-run">
-    <ul class="facts">
-      <${SnapshotTime} ...${report} />
+    <${Verdict} report=${report} changedBy=${body.changed_by} />
+    <${SnapshotTime} ...${report} />
+    ${targetTime(report) && html`<p class="dim">
+      The moment is <time datetime=${report.to} title=${report.to}>${formatExactTime(report.to, clock.now())}</time>.</p>`}
+    <${Warnings} report=${report} />
+    <${Details} isOpen=${spaces?.length === 0}>
+      ${spaces && html`<li>${summarizePreview(report, body)}</li>`}
       <${spaces ? SelectiveRollbackCosts : FullRollbackCosts} ...${report} />
-      ${report.writes > 0 && html`<${RepairHint} />`}
-      ${spaces && html`<li><b>${summarizePreview(report, body)}</b></li>`}
+      ${caveatText && html`<li>${caveatText}</li>`}
       ${!report.changed && report.other_authors && html`
         <li>Other changes are by ${report.other_authors.slice(0, AUTHORS_SHOWN).join(", ")}${
         report.other_authors.length > AUTHORS_SHOWN && ", …"}.</li>`}
       ${body.until && html`<li>The period is ${formatExactTime(body.since, clock.now())} to${" "}
         ${formatExactTime(body.until, clock.now())}.</li>`}
-      ${targetTime(report) && html`
-        <li>The moment is <time datetime=${report.to} title=${report.to}>${formatExactTime(report.to, clock.now())}</time>.</li>`}
-    </ul>
-    <${Warnings} report=${report}>${caveat(body, suggestion)}<//>
+    <//>
     ${spaces?.length > 0 && html`<ul class="mended">
       ${spaces.toSorted((a, b) => compareNames(a.space, b.space)).slice(0, SPACES_SHOWN).map((change) => html`<li key=${change.space}>
         <${SpaceLinks} spaces=${[change]} /> <${FieldChanges} ...${change} />${" "}
@@ -105,7 +106,7 @@ function Result({ result, body, previewReport, onClose }) {
   const { warnings } = result.warnings?.length ? result : previewReport;
   return html`<${Dialog} title="Roll back" onClose=${onClose}>
     <p class="good" role="status" id="taken-back">${summarizeResult(result, body)}</p>
-    ${result.taken && html`<ul class="facts"><${SnapshotTime} ...${result} /></ul>`}
+    <${SnapshotTime} ...${result} />
     <${Warnings} report=${{ incomplete, notice, ...result, warnings, without: skipped }} />
     <footer>
       ${result.undo && html`<button type="button" id="undo" onClick=${() => setUndoing(true)}>Undo …</button>`}

@@ -5,7 +5,7 @@ import { useLoad } from "./store.js";
 import { formatPath, formatSize, pluralize } from "./format.js";
 import { countChangedRows } from "./database.js";
 import { CancelButton, Dialog, ErrorMessage, Moment, OutdatedPreview, rollbackButtonLabel, useMutation } from "./components.js";
-import { RepairHint, Warnings, describeAuthor } from "./warnings.js";
+import { Details, DiscardedChanges, Warnings, describeAuthor } from "./warnings.js";
 
 const FIELDS_MAX = 200;
 const NAMES_SHOWN = 3;
@@ -81,7 +81,7 @@ export function SpaceRollbackDialog({ info, moment, onClose, onDone }) {
       ${moment.at && html`<p><b>${info.name}</b> will be restored to its state at <${Moment} at=${moment.at} />.</p>`}
       <${ErrorMessage} problem=${preview.problem} />
       ${!preview.isStale
-        ? html`<${Preview} report=${preview.value} info=${previewedInfo} /><${Warnings} report=${preview.value} />`
+        ? html`<${Preview} report=${preview.value} info=${previewedInfo} isUndo=${moment.isUndo} />`
         : !preview.problem && html`<p class="dim">Loading preview …</p>`}
       <label>Reason <input name="reason" maxlength="1024" autocomplete="off" readonly=${problem?.isOutcomeUnknown}
         placeholder="for the log and your colleagues" /></label>
@@ -108,11 +108,16 @@ function summarizeDifferences({ fields, rows, pages_changed: pages }, info) {
   return html`${more && "At least "}<b>${amount}</b> would change${firstNames && `${fields ? ":" : " in"} ${firstNames}`}.`;
 }
 
-const Preview = ({ report, info }) => html`<ul class="facts" id="dry-run">
-  ${report.undone > 0 && html`<li>${pluralize(report.undone, "later change")} would be undone.</li>`}
-  ${report.authors?.slice(0, NAMES_SHOWN).map((author) => html`
-    <li>${describeAuthor(author, report.authors, (count) => pluralize(count, "change"))}</li>`)}
-  ${report.undone > 0 && html`<${RepairHint} />`}
-  <li>${summarizeDifferences(report, info)}</li>
-  <li>The current state is kept as a snapshot, so that you can undo the rollback.</li>
-</ul>`;
+function Preview({ report, info, isUndo }) {
+  const isUpperBound = report.advice?.includes("at most");  // this dry run has no field `at_most`
+  return html`<div id="dry-run">
+    <p class="verdict">${summarizeDifferences(report, info)}
+      <${DiscardedChanges} report=${{ writes: report.undone, authors: report.authors, at_most: isUpperBound }} isUndo=${isUndo} /></p>
+    <${Warnings} report=${report} />
+    <${Details}>
+      ${report.authors?.slice(0, NAMES_SHOWN).map((author) => html`
+        <li>${describeAuthor(author, report.authors, (count) => pluralize(count, "change"))}</li>`)}
+      <li>The current state is kept as a snapshot, so that you can undo the rollback.</li>
+    <//>
+  </div>`;
+}

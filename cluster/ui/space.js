@@ -104,20 +104,23 @@ function selectionHint(lookupProblem) {
 function BaselineProgress({ info, snapshots, rollbacks }) {
   const { baseline, policy } = info;
   if (!baseline && policy.baseline !== "full") {
-    return html`<p class="dim" id="dirty">No baseline yet: the counters that trigger automatic snapshots are inactive until the space
-      has a snapshot, or its policy's <code>baseline</code> is <code>full</code>.</p>`;
+    return html`<details class="dim" id="dirty"><summary>No baseline yet</summary>
+      <p>The counters that trigger automatic snapshots are inactive until the space
+        has a snapshot, or its policy's <code>baseline</code> is <code>full</code>.</p></details>`;
   }
   const formatPercent = (ratio) => `${Math.round(100 * ratio)} %`;
   const baselineLvc = snapshots.find((snapshot) => snapshot.id === baseline)?.lvc;
   const dirtyPageCount = Math.min(info.baseline_dirty_pages, info.pages); // The space may have shrunk.
   const isRatioActive = info.pages >= policy.dirty_pages_min || info.baseline_dirty_pages >= policy.dirty_pages_min;
-  return html`<p class="dim" id="dirty">${baseline ? `Since the baseline, snapshot ${baseline}` : "No baseline yet"}:${" "}
-    ${formatCount(dirtyPageCount)} of ${pluralize(info.pages, "page")} changed (${formatPercent(info.dirty_ratio)})${
+  return html`<details class="dim" id="dirty">
+    <summary>${baseline ? `Baseline: snapshot ${baseline}, ${formatPercent(info.dirty_ratio)} changed since` : "No baseline yet"}</summary>
+    <p>${formatCount(dirtyPageCount)} of ${pluralize(info.pages, "page")} changed${
     baselineLvc !== undefined && ` in ${pluralize(countWritesSince(rollbacks, info.lvc, baselineLvc), "version")}`}.${" "}
-    The next is due at <span class="whole">
+    The next baseline is due at <span class="whole">
       ${formatPercent(policy.dirty_ratio)}</span> and at least ${pluralize(policy.dirty_pages_min, "page")},${" "}
     or at ${pluralize(policy.lvc_delta, "version")}.${
-    !isRatioActive && ` The dirty ratio is inactive, because the space has fewer than ${pluralize(policy.dirty_pages_min, "page")}.`}</p>`;
+    !isRatioActive && ` The dirty ratio is inactive, because the space has fewer than ${pluralize(policy.dirty_pages_min, "page")}.`}</p>
+  </details>`;
 }
 
 /** Resolves a moment on the node. The result has the fields of `findMoment`, plus the `requested` text. */

@@ -90,10 +90,17 @@ export function SaveChanges({ space, lvc }) {
   </section>`;
 }
 
-const ChangeTable = ({ changes, columns }) => changes.length > 0 && html`<div class="wide"><table class="changes">
+/** Allows line breaks only after `separators`. A browser would also break an ID at its hyphens. */
+const unbrokenWords = (text, separators) => text.split(separators).map((word) => html`<span class="word">${word}</span>`);
+
+const ValueCell = ({ change, side }) => html`<td>${side in change
+  ? html`<span class=${side}>${unbrokenWords(formatValue(change[side]), /(?<=[ ,]|":)/)}</span>`
+  : renderSide(change, side)}</td>`;
+
+const ChangeTable = ({ changes, columns }) => changes.length > 0 && html`<div class="wide diff"><table class="changes">
   <thead><tr><th>Field</th>${columns.map((column) => html`<th>${column}</th>`)}</tr></thead>
   <tbody>${changes.map((change) => html`<tr key=${change.path}>
-    <th scope="row">${formatPath(change.item_path ?? change.path)}</th><td class="then">${renderSide(change, "before")}</td>
-      <td>${renderSide(change, "after")}</td>
+    <th scope="row">${unbrokenWords(formatPath(change.item_path ?? change.path), /(?<=\/)/)}</th>
+    <${ValueCell} change=${change} side="before" /><${ValueCell} change=${change} side="after" />
   </tr>`)}</tbody>
 </table></div>`;

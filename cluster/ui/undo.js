@@ -6,7 +6,7 @@ import { activityTitle, formatExactTime, pluralize } from "./format.js";
 import { SpaceRollbackDialog, undoMoment } from "./rollback-space.js";
 import { CancelButton, Dialog, ErrorMessage, Loading, OutdatedPreview, rollbackButtonLabel } from "./components.js";
 import { previewReversal, useRollback } from "./rollback-many.js";
-import { FullRollbackCosts, RepairHint, SelectiveRollbackCosts, Warnings } from "./warnings.js";
+import { Details, FullRollbackCosts, SelectiveRollbackCosts, Verdict, Warnings } from "./warnings.js";
 
 const MessageDialog = ({ title, onClose, children }) => html`<${Dialog} title=${title} onClose=${onClose}>
   ${children}
@@ -34,19 +34,19 @@ export function ReversalDialog({ entry, onClose }) {
   }
   return html`<${Dialog} title=${`${verb} “${activityTitle(entry)}”?`} onClose=${onClose}>
     <form onSubmit=${submit}>
-      <ul class="facts">
+      ${report && html`<${Verdict} report=${report} isUndo=${!!entry.undo} />`}
+      ${!report && !preview.problem && html`<p class="dim">Loading preview …</p>`}
+      ${entry.service && html`<p>All users are routed to the previous program version of <b>${entry.service}</b>.</p>`}
+      <${Warnings} report=${report} />
+      <${Details}>
         ${report && html`<${entry.only ? SelectiveRollbackCosts : FullRollbackCosts} ...${report} />`}
-        ${report?.writes > 0 && !entry.undo && html`<${RepairHint} />`}
         <li>This covers <b>${pluralize(entry.spaces, "space")}</b>. ${entry.only
           ? html`Only <b>${entry.only}</b> is restored to its value before that rollback. Other fields are kept.`
           : `Each changed space is restored to its state ${entry.undo ? "before that rollback"
             : `at ${formatExactTime(entry.began, clock.now())}`}.`}</li>
-        ${entry.service && html`<li>All users are routed to the previous program version of <b>${entry.service}</b>.</li>`}
         <li>The current state of each space is kept as a snapshot, so that you can undo this.</li>
-      </ul>
-      ${!report && !preview.problem && html`<p class="dim">Loading preview …</p>`}
-      <${Warnings} report=${report} />
-      <label>Reason <input name="reason" maxlength="1024" autocomplete="off" readonly=${problem?.isOutcomeUnknown}
+      <//>
+      <label>Reason <input name="reason" autofocus maxlength="1024" autocomplete="off" readonly=${problem?.isOutcomeUnknown}
         placeholder="for the log and your colleagues" /></label>
       ${isOutdated && html`<${OutdatedPreview} />`}
       <${ErrorMessage} problem=${problem ?? preview.problem}>

@@ -1,4 +1,4 @@
-// The costs and warnings of a rollback or its preview. Every dialog uses them, and they match `lastgood rollback`.
+// The verdict, costs and warnings of a rollback. Every dialog uses them, and they match `lastgood rollback`.
 import { html } from "./html.js";
 import { clock } from "./store.js";
 import { formatCount, formatExactTime, formatSize, pluralize } from "./format.js";
@@ -24,43 +24,81 @@ export function describeAuthor({ count, program, by }, authors, format = formatC
 const authorBreakdown = (authors = []) => authors.some(({ program }) => program)
   && `: ${joinFirstFew(authors.map((author) => describeAuthor(author, authors)))}`;
 
-export const RepairHint = () => html`<li>If some of the changes were valid, <code>lastgood repair</code> is the better choice.</li>`;
-
 /** Says when the target was taken, because a label can be much older than the user assumes. */
 export function SnapshotTime({ taken, first_taken: firstTaken }) {
   const time = (at) => html`<time datetime=${at} title=${at}>${formatExactTime(at, clock.now())}</time>`;
-  if (firstTaken) return html`<li>The snapshots were taken from ${time(firstTaken)} to ${time(taken)}.</li>`;
-  return taken && html`<li>The snapshot was taken at ${time(taken)}.</li>`;
+  if (firstTaken) return html`<p class="dim">The snapshots were taken from ${time(firstTaken)} to ${time(taken)}.</p>`;
+  return taken && html`<p class="dim">The snapshot was taken at ${time(taken)}.</p>`;
 }
 
-/** Leads with the changes that the incident did not cause, because they are probably valid. */
-function UnrelatedChanges({ by_others: byOthers, after_period: afterPeriod, authors, only }) {
-  const amounts = [
-    byOthers > 0 && `${boundOf(authors)}${pluralize(byOthers, "change")} by other authors`,
-    afterPeriod > 0 && `${only ? boundOf(authors) : ""}${pluralize(afterPeriod, "change")} made after the period`,
-  ].filter(Boolean);
-  return amounts.length > 0 && html`<li>This rollback would discard <b>${amounts.join(" and ")}</b>.</li>`;
+/** Returns a phrase such as " by game 2.3 and others", or "" if no author is known. */
+function byAuthors(authors) {
+  const names = [...new Set(authors.map(({ program, by }) => program ?? by).filter(Boolean))];
+  const hasMore = names.length > NAMES_SHOWN || boundOf(authors);
+  const shownNames = [...names.slice(0, NAMES_SHOWN), ...(hasMore ? ["others"] : [])];
+  return names.length ? ` by ${new Intl.ListFormat("en-GB").format(shownNames)}` : "";
 }
+
+/** Describes the discarded changes that the incident did not cause, which are probably valid. Returns "" if none are known. */
+function describeUnrelated({ by_others: byOthers = 0, after_period: afterPeriod = 0, at_most: atMost, authors = [], only }, changedBy) {
+  const upperBound = atMost ? "at most " : "";
+  const bound = boundOf(authors) || upperBound;
+  const others = authors.filter(({ program, by }) => (program || by) && by !== changedBy && !`${program} `.startsWith(`${changedBy} `));
+  const othersCount = others.reduce((sum, { count }) => sum + count, 0);
+  // The node matches authors by more rules than these, so they are named only if the numbers agree.
+  if (changedBy && othersCount > 0 && othersCount === byOthers + afterPeriod) {
+    return `${bound}${pluralize(othersCount, "change")}${byAuthors(others)}`;
+  }
+  return [
+    byOthers > 0 && `${bound}${pluralize(byOthers, "change")} by other authors`,
+    afterPeriod > 0 && `${only ? bound : upperBound}${pluralize(afterPeriod, "change")} made after the period`,
+  ].filter(Boolean).join(" and ");
+}
+
+/** The part of a verdict that says what is lost. It promises nothing about a repair, whose result depends on its script. */
+export function DiscardedChanges({ report, changedBy, isUndo }) {
+  const { writes, at_most: atMost, authors = [] } = report;
+  const unrelated = describeUnrelated(report, changedBy);
+  return writes > 0 && html`${unrelated
+    ? ` Also discards ${unrelated}.`
+    : ` Discards ${atMost ? "at most " : ""}${pluralize(writes, "later change")}${byAuthors(authors)}, good or bad.`}${
+    !isUndo && html` To keep valid changes, consider <code class="whole">lastgood repair</code>.`}`;
+}
+
+/** Begins the preview of a rollback of many spaces. `changedBy` is the author to which the request is limited, if any. */
+export function Verdict({ report, changedBy, isUndo }) {
+  const { changed, only, made: createdSince, restored } = report;
+  const effects = [
+    changed > 0 && `${only ? `Restores ${only} in` : "Rolls back"} ${pluralize(changed, "space")}.`,
+    createdSince > 0 && `Deletes ${pluralize(createdSince, "newer space")}.`,
+    restored > 0 && `Restores ${pluralize(restored, "deleted space")}.`,
+  ].filter(Boolean);
+  return html`<p class="verdict"><b>${effects.join(" ") || "No space would be rolled back."}</b>
+    <${DiscardedChanges} report=${report} changedBy=${changedBy} isUndo=${isUndo} /></p>`;
+}
+
+/** The folded list of facts that supports a verdict. */
+export const Details = ({ isOpen, children }) => html`
+  <details class="rest" open=${isOpen}><summary>Details</summary><ul class="facts">${children}</ul></details>`;
 
 /** Says how many changes a selective rollback would overwrite. */
-export const SelectiveRollbackCosts = ({ writes, at_most: atMost, authors, only, ...report }) => writes > 0 && html`
-  <${UnrelatedChanges} ...${report} authors=${authors} only=${only} />
+export const SelectiveRollbackCosts = ({ writes, at_most: atMost, authors, only }) => writes > 0 && html`
   <li>${atMost && "At most "}<b>${pluralize(writes, "change")}</b>
     ${only && ` to ${only}`} would be overwritten, good or bad${authorBreakdown(authors)}.</li>`;
 
-function describeUndoneWrites(writeCount, spaceCount) {
+function describeUndoneWrites(writeCount, spaceCount, atMost) {
   const spaces = pluralize(spaceCount, "space");
   if (writeCount > 0) {
-    return html`<b>${pluralize(writeCount, "change")}</b> since then would be undone, in ${spaces}. That includes good changes.`;
+    return html`${atMost && "At most "}<b>${pluralize(writeCount, "change")}</b> since then would be undone, in ${spaces}.`;
   }
   if (spaceCount > 0) return html`There have been no writes since then. <b>${spaces}</b> would change.`;
   return "No space that existed then has changed.";
 }
 
 /** The costs of a rollback of everything, which also deletes newer spaces. */
-export const FullRollbackCosts = ({ changed, writes, authors, made: createdSince, restored, deleted = [],
+export const FullRollbackCosts = ({ changed, writes, at_most: atMost, authors, made: createdSince, restored, deleted = [],
   deleted_bytes: deletedBytes }) => html`
-  <li>${describeUndoneWrites(writes, changed)}</li>
+  <li>${describeUndoneWrites(writes, changed, atMost)}</li>
   ${authorBreakdown(authors) && html`<li>Changes by author${authorBreakdown(authors)}.</li>`}
   ${createdSince > 0 && html`
     <li><b>${pluralize(createdSince, "space")}</b> created since would be deleted: ${joinFirstFew(deleted)}</li>`}
@@ -77,11 +115,10 @@ const OneSidedSaves = ({ saves, isComplete }) => html`
     ${saves.length > SAVES_SHOWN && html`<li>and ${formatCount(saves.length - SAVES_SHOWN)} more</li>`}
   </ul>`;
 
-/** `report` is the response to any rollback or dry run, and `children` is an optional additional warning. */
-export function Warnings({ report, children }) {
+/** `report` is the response to any rollback or dry run. */
+export function Warnings({ report }) {
   const { one_sided: oneSided = [], writers = [], without: skipped = [], unknown_paths: unknownPaths, incomplete, notice } = report ?? {};
   const warnings = [
-    children,
     ...(report?.warnings ?? []).filter((text) => !notice?.includes(text)),
     oneSided.length > 0 && html`<${OneSidedSaves} saves=${oneSided} isComplete=${report.one_sided_complete !== false} />`,
     report?.one_sided_complete === false && "Not all undone changes could be checked for atomic saves with other spaces.",
