@@ -171,7 +171,10 @@ def _restore_range(
         slot = table.writable(leaf, index)
     _check_written_bytes(heap, slot, row, uid, lvc)
     start = (slot - page) * heap.page_size + offset
-    heap.write(start, bytes(raw[image_offset : image_offset + image_bytes]).ljust(length, b"\0"))
+    view = heap.view
+    view[start : start + image_bytes] = raw[image_offset : image_offset + image_bytes]
+    if image_bytes < length:
+        view[start + image_bytes : start + length] = bytes(length - image_bytes)
 
 
 def checksum_error(offset: int, length: int, uid: int, lvc: int, actual_crc: int, expected_crc: int) -> LocalCorruption:

@@ -188,7 +188,7 @@ def undo_record(table: Table, record: UndoRecord, window: UndoWindow) -> Iterato
         if slice_bytes >= SLICE_BYTES:
             yield
             slice_bytes = 0
-        restore_before_image(table.writable_page, table.write_in_page, table.heap.page_size, image, header)
+        restore_before_image(table.writable_page, table.heap.page_size, image, header)
         slice_bytes += image.length
     for count, (page, version, mark, was_present) in enumerate(record.pages, 1):
         if count % LEAF_PAGES == 0:
@@ -202,15 +202,11 @@ def undo_record(table: Table, record: UndoRecord, window: UndoWindow) -> Iterato
 
 
 def restore_before_image(
-    page_of: Callable[[int], memoryview],
-    write_in_page: Callable[[int, int, bytes], None],
-    page_size: int,
-    image: UndoRange,
-    header: UndoHeader,
+    page_of: Callable[[int], memoryview], page_size: int, image: UndoRange, header: UndoHeader
 ) -> None:
     """Verifies that a range contains what was written, and restores its before-image, padded with zeros.
 
-    `write_in_page` receives a page number, an offset in that page and the bytes to write.
+    `page_of` must return a writable page.
     """
     offset, length, before, _, after_crc = image
     stop = offset + length
@@ -221,10 +217,14 @@ def restore_before_image(
         page_offset = position % page_size
         part = page_of(position // page_size)[page_offset : page_offset + stop - position]
         crc = crc32(part, crc)
-        parts.append((position, len(part)))
+        parts.append(part)
         position += len(part)
     if crc != after_crc:
         raise checksum_error(offset, length, header.uid, header.lvc, crc, after_crc)
-    for position, nbytes in parts:
-        old_bytes = bytes(before[position - offset : position - offset + nbytes])
-        write_in_page(position // page_size, position % page_size, old_bytes.ljust(nbytes, b"\0"))
+    position = 0
+    for part in parts:
+        old_bytes = before[position : position + len(part)]
+        part[: len(old_bytes)] = old_bytes
+        if len(old_bytes) < len(part):
+            part[len(old_bytes) :] = bytes(len(part) - len(old_bytes))
+        position += len(part)
