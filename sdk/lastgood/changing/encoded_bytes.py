@@ -87,10 +87,15 @@ class EncodedBytes:
 def _dump_field(model: Any, name: str, mode: str) -> Any:
     """Returns the serialized value of a field, or None if it has none, such as invalid UTF-8 in JSON."""
     is_root = model.__pydantic_root_model__
+    cls: Any = type(model)
     for included_names in [None] if is_root else [{name}, None]:  # a model's serializer may need all fields
         with suppress(ValueError, TypeError):
             dump = model.model_dump(mode=mode, include=included_names, by_alias=False, round_trip=True, warnings=False)
-            return dump.get(name) if isinstance(dump, dict) and not is_root else dump
+            if is_root or not isinstance(dump, dict):
+                return dump
+            # A model may insist on its aliases, in its serializer or in `model_dump`.
+            keys = [name, *accepted_names(cls).get(name, [])]
+            return next((dump[key] for key in keys if key in dump), None)
     return None
 
 

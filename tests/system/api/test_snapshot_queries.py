@@ -75,6 +75,14 @@ def test_listing_before_images_of_an_evicted_version_raises_gone(store, prefix):
         list(room.wal(from_lvc=1))
 
 
+def test_first_page_of_before_images_ignores_the_version_beside_an_old_sequence_number(contract_cluster, store, prefix):
+    room = store.space(prefix, create=True, policy=lastgood.Policy(undo_bytes=0))
+    for content in (b"a", b"b", b"c"):
+        room.write(0, content)
+    with urlopen(f"{contract_cluster.endpoints[0]}/v1/spaces/{prefix}/wal?from_seq=1&from_lvc=1") as response:
+        assert response.status == 200
+
+
 def test_commands_list_snapshots_and_show_counters(contract_cluster, store, prefix):
     def run(command):
         return CliRunner().invoke(cli, [*command.split(), "--endpoints", contract_cluster.endpoints[0]])

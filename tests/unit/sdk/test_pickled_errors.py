@@ -52,3 +52,15 @@ class Slow(lastgood.Unavailable, TimeoutError):
 
 def test_subclass_of_a_program_survives_pickling() -> None:
     assert_survives_pickling(Slow("detail"))
+
+
+def test_pickled_error_names_only_its_class_so_that_older_releases_can_load_it() -> None:
+    assert pickle.dumps(lastgood.Unavailable("detail"), protocol=0).count(b"lastgood.errors") == 1
+
+
+class DiskError(lastgood.LastgoodError, OSError):
+    pass
+
+
+def test_subclass_of_oserror_keeps_its_errno() -> None:
+    assert pickle.loads(pickle.dumps(DiskError(2, "missing"))).errno == 2

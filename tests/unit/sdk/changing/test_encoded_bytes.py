@@ -269,3 +269,14 @@ def test_bytes_remain_bytes_if_the_validator_rejects_text():
     model = create_model("Note", text=(Annotated[bytes, BeforeValidator(reverse), PlainSerializer(reverse)], ...))
     saved = change(pack_anything({"text": b"ab"}), model, lambda note: setattr(note, "text", b"cd"))
     assert (saved.kind, unpack_anything(saved)) == (Kind.STRUCT, {"text": b"dc"})
+
+
+def test_model_that_dumps_its_aliases_is_not_encoded_twice():
+    class Account(BaseModel):
+        key_list: list[Base64Bytes] = Field(alias="keyList")
+
+        def model_dump(self, **options):
+            return super().model_dump(**options | {"by_alias": True})
+
+    saved = change(as_json({"keyList": [base64(OLD)]}), Account, lambda account: account.key_list.append(NEW))
+    assert saved == as_json({"keyList": [base64(OLD), base64(NEW)]})
