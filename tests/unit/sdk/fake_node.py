@@ -31,6 +31,7 @@ class FakeNode:
         app = web.Application(client_max_size=80 << 20)
         app.router.add_get("/v1/stream", self._stream)
         app.router.add_get("/v1/events", self._events)
+        app.router.add_get("/v1/updates", self._updates)
         app.router.add_post("/v1/spaces/{space}/tx", self._tx)
         app.router.add_get("/v1/spaces/{space}/data", self._read)
         app.router.add_get("/v1/spaces/{space}/snapshots/{snapshot}/data", self._read)
@@ -103,6 +104,10 @@ class FakeNode:
     async def _unknown_route(self, request: web.Request) -> web.Response:
         refusal = Refuse("not_found", f"there is no route {request.path}")
         return self._answer(refusal.status, refusal.problem)
+
+    async def _updates(self, request: web.Request) -> web.Response:
+        limit = int(request.query.get("limit", 100))
+        return self._answer(200, self.cluster.op_listUpdates(limit, state=request.query.get("state")))
 
     async def _tx(self, request: web.Request) -> web.Response:
         body = unpack(await request.read())
