@@ -18,6 +18,7 @@ from lastgood import requests
 from lastgood.repair import concurrency
 from lastgood.repair.phases import RepairRun
 from lastgood.repair.planner import RepairPlanner
+from lastgood.repair.window import RepairWindow
 from lastgood_server.cluster.answer import rfc3339
 from tests.sim.twins.limits import Limits
 from tests.sim.twins.node import TwinNode
@@ -111,14 +112,19 @@ def concurrent_names(monkeypatch: pytest.MonkeyPatch) -> list[set[str]]:
     observations = []
     active_names = set()
     plan_space = RepairPlanner.plan_space
+    span = RepairWindow.span
 
-    async def observed_plan_space(planner, space, info):
+    async def observed_span(window, space, *arguments):
         active_names.add(space.name)
         observations.append(set(active_names))
+        return await span(window, space, *arguments)
+
+    async def observed_plan_space(planner, space, info):
         plan = await plan_space(planner, space, info)
         active_names.remove(space.name)
         return plan
 
+    monkeypatch.setattr(RepairWindow, "span", observed_span)
     monkeypatch.setattr(RepairPlanner, "plan_space", observed_plan_space)
     return observations
 
@@ -136,6 +142,19 @@ def test_wide_link_carries_as_many_heavy_rooms_at_a_time_as_small_ones(incident:
     assert incident.run(incident.count_round_trips(incident.repair(dry_run=True))) < len(ROOMS) / 3
     assert incident.run(incident.count_round_trips(incident.repair())) < len(ROOMS)
     assert incident.run(incident.count_round_trips(incident.node.store.undo_repair("gold"))) < len(ROOMS)
+
+
+@pytest.mark.parametrize("is_label", [False, True])
+def test_heavy_idle_rooms_are_checked_as_concurrently_as_small_ones(
+    incident: Incident, concurrent_names: list[set[str]], is_label: bool
+) -> None:
+    incident.run(incident.save_large(ROOMS, gold=100, chat_chars=HEAVY_BYTES))
+    incident.node.run(lambda _: incident.node.send(requests.CreateSnapshots(prefix="room-", label="good")))
+    incident.since = "@good" if is_label else rfc3339(incident.node.wall_ms)
+    incident.node.advance(1_000)
+    incident.round_trip_s = ROUND_TRIP_S
+    assert incident.run(incident.repair(dry_run=True, ignore_deleted=True)).changed == []
+    assert max(map(len, concurrent_names)) > 3 * concurrency.SPACES_MIN
 
 
 def test_round_trips_also_overlap_for_rooms_that_were_saved_after_their_check(incident: Incident, monkeypatch) -> None:

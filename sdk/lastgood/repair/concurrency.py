@@ -38,7 +38,7 @@ class Concurrency:
     """
 
     def __init__(self, clock: Callable[[], float]) -> None:
-        self._clock = clock
+        self.clock = clock
         self._round_trip_s = inf
         self._completion_times_s = deque[float](maxlen=SPACES_MAX)
         self._transfers = deque[tuple[Direction, int, float]](maxlen=4 * SPACES_MAX)
@@ -56,7 +56,7 @@ class Concurrency:
         self._transfers.append((direction, size_bytes, started_at_s))
 
     def _budget_bytes(self, direction: Direction) -> int:
-        since_s = self._clock() - RECENT_ROUND_TRIPS * self._round_trip_s
+        since_s = self.clock() - RECENT_ROUND_TRIPS * self._round_trip_s
         recent_bytes = sum(size for way, size, start_s in self._transfers if way == direction and start_s > since_s)
         return min(BUDGET_BYTES_MAX, max(BUDGET_BYTES_MIN, BUDGET_PER_RECENT_BYTE * recent_bytes))
 
@@ -64,7 +64,7 @@ class Concurrency:
     def limit(self) -> int:
         if self._round_trip_s == inf:
             return SPACES_MIN
-        since_s = self._clock() - RECENT_ROUND_TRIPS * self._round_trip_s
+        since_s = self.clock() - RECENT_ROUND_TRIPS * self._round_trip_s
         recent_count = sum(completed_s > since_s for completed_s in self._completion_times_s)
         return min(SPACES_MAX, SPACES_MIN + SPACES_PER_COMPLETION * recent_count)
 
@@ -79,7 +79,7 @@ class Concurrency:
             yield
         finally:
             del self._reserved_bytes[name]
-            self._completion_times_s.append(self._clock())
+            self._completion_times_s.append(self.clock())
             self._completed.set()
 
     async def reserve(self, name: str, size_bytes: int, direction: Direction = "download") -> None:

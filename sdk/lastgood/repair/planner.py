@@ -45,7 +45,7 @@ class RepairPlanner:
 
     async def plan_space(self, space: RepairHandle, info: SpaceInfo) -> ChangePlan | None:
         """Returns None if the space did not change within the window."""
-        span = await self.window.span(space, info)
+        span = await self._find_span(space, info)
         if self.window.may_miss_predecessors(info):
             self.caveats.unknown_predecessors.add(space.name)
         if span.is_approximate:  # this also applies if both moments have led to the same state
@@ -55,11 +55,21 @@ class RepairPlanner:
         if not span.has_changed:
             return None
         sizes = [version.size for version in (span.before, span.after, *span.predecessors) if version is not None]
-        await self.concurrency.reserve(space.name, max(sizes, default=0))
+        await self.concurrency.reserve(space.name, max([info.size, *sizes]))
         plan = await self._read_plan(space, info, span, self.sample)
         if self.sample.fields:
             plan.with_whole_steps = partial(self._read_plan, space, info, span, StepSample())
         return plan
+
+    async def _find_span(self, space: RepairHandle, info: SpaceInfo) -> VersionSpan:
+        """A time is resolved by reading the state, and any other moment without it."""
+        reserved_bytes = 0 if self.window.since.time is None else info.size
+        await self.concurrency.reserve(space.name, reserved_bytes)
+        started_at_s = self.concurrency.clock()
+        span = await self.window.span(space, info, reserved_bytes)
+        read_bytes = sum(len(version.first_bytes) for version in (span.before, span.after) if version is not None)
+        self.concurrency.record_transfer("download", read_bytes, started_at_s)
+        return span
 
     async def _read_plan(
         self, space: RepairHandle, info: SpaceInfo, span: VersionSpan, sample: StepSample
