@@ -187,3 +187,22 @@ async def test_all_watches_leave_a_leader_that_is_cut_off(tmp_path) -> None:
             fabric.partition([leader], [node.id for node in cluster.nodes if node.id != leader])
             await room.save(1)
             assert await asyncio.wait_for(asyncio.gather(*watches), HANG_S) == [1] * len(watches)
+
+
+async def test_all_watches_follow_a_new_connection_to_a_sole_endpoint(tmp_path) -> None:
+    """The endpoint may be a load balancer, which leads the new connection to another node."""
+    with LocalCluster.create(tmp_path / "c", nodes=1).up() as cluster:
+        async with connect(cluster.endpoints) as store:
+            room = await store.space("room", create=True)
+
+            async def wait_for_change() -> int:
+                return await anext(version.lvc async for version in room.watch() if version.lvc)
+
+            watches = [asyncio.ensure_future(wait_for_change()) for _ in range(300)]
+            await wait_for_polls(store, len(watches))
+            (overflow_stream,) = store.stream._long_polls._overflow_streams
+            old_link = overflow_stream._link
+            store.stream.disconnect()
+            await room.save(1)
+            assert await asyncio.wait_for(asyncio.gather(*watches), HANG_S) == [1] * len(watches)
+            assert overflow_stream._link is not old_link
