@@ -168,8 +168,31 @@ async def test_listing_updates_of_older_nodes_sends_no_request_that_makes_the_cl
             sent_requests = []
             ask = store.ask
             monkeypatch.setattr(store, "ask", lambda request: sent_requests.append(request) or ask(request))
-            assert [listed.id for listed in await update_commands.list_all_updates(store)] == [update.id]
+            assert [listed.id for listed in await update_commands.list_open_updates(store)] == [update.id]
     assert sent_requests and not any(request.shared for request in sent_requests)
+
+
+async def test_backup_lists_the_updates_of_its_run_but_not_all_earlier_ones(cluster, monkeypatch) -> None:
+    monkeypatch.setattr(update_commands, "LIST_MAX", 2)
+    async with connect(cluster, "shop") as store:
+
+        async def abort_updates(count: int) -> list[int]:
+            ids = []
+            for _ in range(count):
+                update = await store.updates.open(["cart-2"], label="guard", deadline_s=600)
+                await store.updates.abort(update)
+                ids.append(update.id)
+            return ids
+
+        await store.put("cart-1", 1)
+        await store.put("cart-2", 1)
+        open_update = await store.updates.open(["cart-1"], label="v2", deadline_s=600)
+        earlier_ids = await abort_updates(6)
+        at_start = await update_commands.list_open_and_recent_updates(store)
+        later_ids = await abort_updates(5)
+        at_end = await update_commands.list_open_and_recent_updates(store, at_start)
+    assert {update.id for update in at_start} == {open_update.id, *earlier_ids[-2:]}
+    assert {update.id for update in at_end} == {open_update.id, earlier_ids[-1], *later_ids}
 
 
 async def test_update_show_finds_an_old_label_or_explains_how_to_find_its_snapshots(

@@ -46,7 +46,7 @@ from lastgood_server.tools.cli.backups.storage_locations import BucketOptions
 from lastgood_server.tools.cli.byte_progress import show_byte_progress
 from lastgood_server.tools.cli.client import Client, Failure
 from lastgood_server.tools.cli.output import escape_controls, format_count, size_text, warn
-from lastgood_server.tools.cli.rollbacks.update import list_all_updates, warn_of_open_updates
+from lastgood_server.tools.cli.rollbacks.update import list_open_and_recent_updates, warn_of_open_updates
 from lastgood_server.tools.streams.outgoing import PageDigestMismatch
 
 PASSES_MAX: Final = 3  # earlier passes complete interrupted backups, and the last one saves the current state
@@ -121,11 +121,12 @@ class BackupJob:
 
         advice = "back up again once it has ended"
         await warn_of_open_updates(store, self._selection.spaces, prefix, self._out.say, advice=advice)
-        updates_at_start = await list_all_updates(store)
+        updates_at_start = await list_open_and_recent_updates(store)
         self.report.set_space_count(len(infos))
         results = await self._back_up_current_state(store, repository, scope, infos, last_run)
         saved_keys = await self._save_keys(store, repository, scope.cluster)
-        updates = open_updates.unconfirmed_during_run(scope, updates_at_start, await list_all_updates(store))
+        updates_at_end = await list_open_and_recent_updates(store, updates_at_start)
+        updates = open_updates.unconfirmed_during_run(scope, updates_at_start, updates_at_end)
         backups = {name: result.backup for name, result in results.items()}
 
         retention_changed = last_run is not None and last_run.keep != astuple(policy.keep)

@@ -243,19 +243,44 @@ async def _updates_covering_new_space(
     return []
 
 
-async def list_all_updates(store: lastgood.Store, *, only_open: bool = False) -> list[lastgood.Update]:
-    """Lists every retained update that may cover the token's spaces, even if it covers other data too."""
-    request = ListUpdates(limit=LIST_MAX, state="open" if only_open else UNSET, shared=True)
-    is_fleet = await store.fleet() is not None
+async def list_open_updates(store: lastgood.Store) -> list[lastgood.Update]:
+    """Lists every open update that may cover the token's spaces, even if it covers other data too."""
+    request = ListUpdates(limit=LIST_MAX, state="open", shared=True)
     try:
-        # Over HTTP, an older node refuses at once. On the stream, the client would try every node, even a silent one.
-        await store.door.ask(replace(request, limit=1))
-        if is_fleet:  # A fleet merges the pages of its clusters, and its cursors can expire.
-            updates: list[lastgood.Update] = await store.ask(replace(request, limit=sys.maxsize))
-            return updates
-        return [update async for update in iterate_listing(store.ask, request, "before", attrgetter("id"))]
+        return await _list_every_page(store, request)
+    except lastgood.BadRequest:  # Nodes before 0.12.0 reject `shared`.
+        return [update for update in await store.updates.list(limit=LIST_MAX) if update.state == "open"]
+
+
+async def list_open_and_recent_updates(
+    store: lastgood.Store, earlier_result: Sequence[lastgood.Update] | None = None
+) -> list[lastgood.Update]:
+    """Lists the open updates and a page of the newest. In a single cluster, it adds all since `earlier_result`."""
+    request = ListUpdates(limit=LIST_MAX, shared=True)
+    try:
+        open_updates = await _list_every_page(store, replace(request, state="open"))
     except lastgood.BadRequest:  # Nodes before 0.12.0 reject `shared`.
         return await store.updates.list(limit=LIST_MAX)
+    page: list[lastgood.Update] = await store.ask(request)
+    if earlier_result is None or await store.fleet() is not None:  # The IDs of a fleet have no order.
+        return open_updates + page
+    ended_ids = [update.id for update in earlier_result if update.state != "open"]
+    recent_updates = [*page]
+    while len(page) == LIST_MAX and page[-1].id > max(ended_ids, default=0):
+        page = await store.ask(replace(request, before=page[-1].id))
+        recent_updates += page
+    # An older update would seem to have been opened since the earlier listing.
+    oldest_id = min(ended_ids, default=0)
+    return open_updates + [update for update in recent_updates if update.id >= oldest_id]
+
+
+async def _list_every_page(store: lastgood.Store, request: ListUpdates) -> list[lastgood.Update]:
+    if await store.fleet() is not None:  # A fleet merges the pages of its clusters, and its cursors can expire.
+        updates: list[lastgood.Update] = await store.ask(replace(request, limit=sys.maxsize))
+        return updates
+    # Over HTTP, an older node refuses at once. On the stream, the client would try every node, even a silent one.
+    await store.door.ask(replace(request, limit=1))
+    return [update async for update in iterate_listing(store.ask, request, "before", attrgetter("id"))]
 
 
 async def warn_of_open_updates(
@@ -270,8 +295,8 @@ async def warn_of_open_updates(
 
     A command that does not accept SPACE@MOMENT passes its own `advice`.
     """
-    for update in await list_all_updates(store, only_open=True):
-        if _covers_any(update, spaces, prefix) and update.state == "open":
+    for update in await list_open_updates(store):
+        if _covers_any(update, spaces, prefix):
             state_before = f"{spaces[0] if spaces else 'SPACE'}@update:{update.label}"
             print_warning(
                 f"update {update.label!r} is open: this copy keeps the update's writes even if it is rolled back; "
