@@ -12,7 +12,7 @@ from typing import Final
 from lastgood_server.node.log.levels import CHEAP_FENCE_RETIREMENT
 from lastgood_server.node.state.registry import Registry
 from lastgood_server.node.state.space_cache import SpaceMetadata
-from lastgood_server.node.tables.bulk import BulkEnd
+from lastgood_server.node.tables.bulk import BulkBook, BulkEnd
 
 # Apply depends on these: a change needs a new feature level (node/log/levels.py).
 RECENT_FENCES_MAX: Final = 64  # These are not retired, because most of their spaces will catch up or be deleted anyway.
@@ -54,11 +54,20 @@ def _is_cheap_to_retire(registry: Registry, fence: BulkEnd) -> Generator[None, N
     if not 0 < len(fence.uids) <= spaces_max and registry.count(fence.prefix) > spaces_max:
         return False
     if registry.level >= CHEAP_FENCE_RETIREMENT:
+        book = registry.bulk
+        last_blocker = _if_lagging(registry.metadata_of(book.blocking_uids.get(fence.seq)), fence)
+        if last_blocker is not None and _has_many_pending(book, last_blocker):
+            return False
         for space in _lagging_spaces(registry, fence):
-            if space is not None and len(registry.bulk.pending_for(space)) > PENDING_PER_SPACE_MAX:
+            if space is not None and _has_many_pending(book, space):
+                book.blocking_uids[fence.seq] = space.uid
                 return False
             yield None
     return True
+
+
+def _has_many_pending(book: BulkBook, space: SpaceMetadata) -> bool:
+    return len(book.pending_for(space)) > PENDING_PER_SPACE_MAX
 
 
 def _lagging_spaces(registry: Registry, fence: BulkEnd) -> Iterator[SpaceMetadata | None]:
@@ -67,6 +76,9 @@ def _lagging_spaces(registry: Registry, fence: BulkEnd) -> Iterator[SpaceMetadat
     Deleted spaces do not count, because a restore gives them a new epoch.
     """
     for uid in fence.uids or [registry.spaces.uids[name] for name in registry.names_from("", fence.prefix)]:
-        space = registry.metadata_of(uid)
-        is_lagging = space is not None and space.gone is None and space.seen < fence.seq and fence.covers(space)
-        yield space if is_lagging else None
+        yield _if_lagging(registry.metadata_of(uid), fence)
+
+
+def _if_lagging(space: SpaceMetadata | None, fence: BulkEnd) -> SpaceMetadata | None:
+    is_lagging = space is not None and space.gone is None and space.seen < fence.seq and fence.covers(space)
+    return space if is_lagging else None

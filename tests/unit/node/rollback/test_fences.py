@@ -118,6 +118,30 @@ def test_fence_stays_while_a_space_has_many_pending_snapshots(monkeypatch, level
     assert len(registry.bulk.fences) == 2
 
 
+def test_fence_that_has_to_stay_is_not_scanned_again(monkeypatch) -> None:
+    monkeypatch.setattr(fences, "RECENT_FENCES_MAX", 2)
+    rig = Rig(limits=StateLimits(update_spaces_max=21))
+    busy_names = [f"shop:{number}" for number in range(20)]
+    rig.apply(*map(CreateSpaceOp, [*busy_names, "shop:idle", "shop-1"]))
+    for night in range(20):
+        rig.one(TakeSnapshotsOp(prefix="shop", label=f"night-{night}"))
+    rig.one(RollbackSpacesOp("@night-19", "shop:"))
+    for number in range(5):
+        rewind(rig, f"early-{number}:")
+    scanned_prefixes = []
+    lagging_spaces = fences._lagging_spaces
+
+    def record_scan(registry, fence):
+        scanned_prefixes.append(fence.prefix)
+        return lagging_spaces(registry, fence)
+
+    monkeypatch.setattr(fences, "_lagging_spaces", record_scan)
+    for number in range(5):
+        rewind(rig, f"late-{number}:")
+    assert "shop:" in [fence.prefix for fence in rig.machine.registry.bulk.fences.values()]
+    assert scanned_prefixes and "shop:" not in scanned_prefixes
+
+
 def test_restart_does_not_revive_a_fence_that_a_pruned_one_had_superseded() -> None:
     book = BulkBook()
     fields = {"prefix": "a", "counter": 9, "index": 1, "now_ms": 1, "wall_ms": 1}
