@@ -286,6 +286,8 @@ class SandboxBudget:
             available_bytes = self.available_bytes(is_small=keep.is_small)
             if available_bytes is None or available_bytes >= wanted_bytes or not idle_accounts:
                 return available_bytes
+            if available_bytes + self.used_bytes() < START_BYTES:  # It is futile, and small tasks may still run.
+                return available_bytes
             idle_accounts.pop().stop()
 
     def available_bytes(self, *, is_small: bool = False) -> int | None:

@@ -328,6 +328,16 @@ async def test_soft_limit_refuses_only_large_tasks(container: Container, hard_li
     assert await sandbox.do(Allocate(5, calls_node=True), load_a_large_state, is_small=True) == b"done"
 
 
+async def test_large_task_that_cannot_fit_does_not_stop_the_process_of_small_ones(container: Container) -> None:
+    (container.group / "memory.high").write_text(f"{256 * MIB}\n")
+    await container.sandbox(Workload.SHORT).do(Allocate(1), is_small=True)
+    with pytest.raises(SandboxTaskError, match="memory limit of 256 MiB"):
+        await container.sandbox(Workload.LONG).do(Allocate(50))
+    assert [account.workload for account in container.budget.accounts if account.is_idle and account.is_small] == [
+        Workload.SHORT
+    ]
+
+
 async def test_lack_of_memory_for_any_sandbox_is_logged_once(container: Container, capsys) -> None:
     await container.sandbox(Workload.SHORT).do(Allocate(1))
     for node_mib, is_exhausted in ((450, False), (460, True), (470, True), (280, False)):
