@@ -67,6 +67,28 @@ async def test_backlog_is_archived_in_few_passes_of_limited_memory(cluster_of, m
     await assert_has_everything(members, member)
 
 
+async def test_single_space_beyond_the_size_of_a_pass_is_not_indexed_after_every_read(cluster_of, monkeypatch):
+    members = cluster_of({"room": 5_000}, count=1)
+    (member,) = members.all
+    await members.wait(70)
+    monkeypatch.setattr(recorder, "PASS_BYTES_MIN", 10_000)
+    monkeypatch.setattr(records, "READ_BYTES", 10_000)
+    monkeypatch.setattr(records, "UNINDEXED_PARTS_MAX", 1_000)
+    indexed_counts = []
+    reindex = records.RecordCollector._reindex
+
+    def count_records(collector, indexed):
+        indexed_counts.append(len(indexed.metadata))
+        reindex(collector, indexed)
+
+    monkeypatch.setattr(records.RecordCollector, "_reindex", count_records)
+    for _ in range(200):
+        members.change(Tx("room", [(0, members.rng.randbytes(5_000))]))
+    await member.archivist.recorder.end_period()
+    assert 200 <= sum(indexed_counts) <= 3 * 200
+    await assert_has_everything(members, member)
+
+
 @pytest.mark.parametrize(("free_bytes", "pass_bytes"), [(None, 256 << 20), (1_000_000, 500_000), (0, 100_000)])
 async def test_passes_use_free_memory_only_during_heavy_writes(cluster_of, monkeypatch, free_bytes, pass_bytes):
     members = cluster_of({f"room-{number}": 5_000 for number in range(64)}, count=1)
