@@ -269,9 +269,10 @@ async def list_open_and_recent_updates(
     while len(page) == LIST_MAX and page[-1].id > max(ended_ids, default=0):
         page = await store.ask(replace(request, before=page[-1].id))
         recent_updates += page
-    # An older update would seem to have been opened since the earlier listing.
+    # An update that was too old for the earlier listing would seem to have been opened since then.
     oldest_id = min(ended_ids, default=0)
-    return open_updates + [update for update in recent_updates if update.id >= oldest_id]
+    earlier_ids = {update.id for update in earlier_result}
+    return open_updates + [update for update in recent_updates if update.id >= oldest_id or update.id in earlier_ids]
 
 
 async def _list_every_page(store: lastgood.Store, request: ListUpdates) -> list[lastgood.Update]:
