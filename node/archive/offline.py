@@ -65,8 +65,10 @@ def open_read_only(path: Path) -> Iterator[sqlite3.Connection]:
 def read_newest_changes(directory: Path, open_file: OpenReadOnly = open_read_only) -> dict[str, Stamp]:
     """Returns the log entry of the newest change in each file, by name. Omits files that are unreadable or empty."""
     changes = {}
+    schema_errors = (ValueError, TypeError, IndexError)  # A corrupt schema changes the number or types of columns.
+    unreadable_errors = (sqlite3.Error, OSError, *DECODING_ERRORS, *schema_errors)
     for name in (CHANGES_FILE, SAMPLES_FILE):
-        with suppress(sqlite3.Error, OSError, *DECODING_ERRORS), open_file(directory / name) as connection:
+        with suppress(*unreadable_errors), open_file(directory / name) as connection:
             if (change := _noted_change(connection)) is not None:
                 changes[name] = change
             if name == CHANGES_FILE and (change := _last_change_of_newest_space(connection)) is not None:

@@ -130,6 +130,18 @@ def test_archive_with_lost_changes_is_set_aside(started, nodes: int, is_from_old
 
 
 @pytest.mark.slow
+def test_node_starts_although_the_schema_of_its_archive_is_corrupt(started) -> None:
+    cluster = started(nodes=1, settings=SETTINGS)
+    write_versions(cluster, "stock", "monday")
+    stop_when_current(cluster)
+    with closing(sqlite3.connect(Path(cluster.node("n1").data) / CHANGES_FILE)) as connection:
+        connection.execute("ALTER TABLE run ADD COLUMN stray")  # A flipped bit can turn a letter into a comma.
+    start(cluster)
+    with connect(cluster) as store:
+        assert store.space("stock").read(0, 8) == b"monday 5"
+
+
+@pytest.mark.slow
 def test_lost_samples_are_detected_without_a_newer_changes_file(started) -> None:
     cluster = started(settings=SETTINGS)
     copy_disks(cluster)
