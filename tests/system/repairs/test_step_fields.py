@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import select
+import socket
 import time
 from collections import Counter
 
@@ -166,3 +168,18 @@ async def test_comparison_of_fields_reports_its_progress_from_a_follower(store, 
     async with lastgood.connect(leader_last) as new_client:
         await new_client.changed_fields(scene.prefix, since=scene.how["since"], progress=reports.append)
     assert any(report.phase == "sampling" and 0 < report.done <= report.total for report in reports)
+
+
+def test_comparison_of_fields_does_not_ask_a_frozen_node_about_the_token(whole, tmp_path):
+    user = User(whole, tmp_path)
+    user.run("put", "frozen-1", "{}")
+    with socket.create_server(("127.0.0.1", 0)) as frozen_node:
+        endpoints = ",".join([f"http://127.0.0.1:{frozen_node.getsockname()[1]}", *whole.endpoints])
+        user.run("changed", "--fields", "--prefix", "frozen-", "--endpoints", endpoints)
+        received = b""
+        while select.select([frozen_node], [], [], 0)[0]:
+            connection, _ = frozen_node.accept()
+            with connection:
+                received += connection.recv(65536)
+    assert b"/v1/stream" in received
+    assert b"/v1/token" not in received
