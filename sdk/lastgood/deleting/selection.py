@@ -17,7 +17,7 @@ from lastgood.answers import SpaceInfo, StatePage
 from lastgood.connection.calls import LISTING_LIMIT_MAX, iterate_listing
 from lastgood.deleting.clusters import Cluster
 from lastgood.deleting.condition import skip_spelled_booleans
-from lastgood.errors import BadRequest
+from lastgood.errors import BadRequest, TooLarge
 from lastgood.listings import StateListing
 from lastgood.memento import exact
 from lastgood.names import is_space_name
@@ -130,11 +130,11 @@ async def _find_matches(selection: Selection, criteria: Criteria, advance: Advan
     listing = StateListing(selection.cluster, narrowed_request, decode_and_advance)
     try:
         etags = {row.space: row.etag async for row in listing}
-    except BadRequest:
+    except (BadRequest, TooLarge):
         # The narrowed condition may exceed a limit. Any other error recurs, and quotes what the caller wrote.
         listing = StateListing(selection.cluster, request, decode_and_advance)
         etags = {row.space: row.etag async for row in listing}
-        _log.warning("the condition is so long that != also matches a boolean that its constant spells, such as 1")
+        _log.warning("the condition or a state is so large that != also matches a boolean that its constant spells")
     selection.skipped[UNDECIDABLE] += listing.unknown
     return etags
 

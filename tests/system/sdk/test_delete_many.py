@@ -17,7 +17,7 @@ import pytest
 
 import lastgood
 import lastgood.sync
-from lastgood.deleting import retention
+from lastgood.deleting import retention, selection
 from lastgood.deleting.run import DELETES_IN_FLIGHT
 from lastgood_server.cluster.security.tokens import token_line
 from lastgood_server.tools.cli.states import delete_many as command
@@ -152,6 +152,25 @@ def test_inequality_skips_a_boolean_that_the_constant_spells(store, prefix):
         store.delete_many(prefix=prefix, where="active != 1 und")
     store.delete_many(prefix=prefix, where="active != 1")
     assert remaining(store, prefix) == ["true"]
+
+
+def test_condition_is_used_as_written_if_the_narrowed_search_is_abandoned(store, prefix, caplog, monkeypatch):
+    """A node abandons the narrowed search at about two million members, depending on its speed."""
+    where = "tiles/* != 0"
+    real_listing = selection.StateListing
+
+    async def abandoned_listing():
+        raise lastgood.TooLarge("the search was abandoned")
+        yield
+
+    def list_states(cluster, request, decode):
+        return real_listing(cluster, request, decode) if request.where == where else abandoned_listing()
+
+    monkeypatch.setattr(selection, "StateListing", list_states)
+    store.put(f"{prefix}map", {"tiles": [0, 3]})
+    store.put(f"{prefix}empty", {"tiles": [0, 0]})
+    assert store.delete_many(prefix=prefix, where=where).deleted == [f"{prefix}map"]
+    assert caplog.text.count("also matches a boolean") == 1
 
 
 def test_condition_that_is_too_long_to_narrow_is_used_as_written(store, prefix, caplog):
