@@ -17,6 +17,7 @@ from click.testing import CliRunner
 
 import lastgood
 import lastgood.sqlite
+from lastgood.connection.calls import is_long_poll
 from lastgood_server.chaos.network.proxied import Fabric
 from lastgood_server.cluster.service.reading.waits import WAITS_MAX
 from lastgood_server.tools.cli.main import cli
@@ -30,10 +31,12 @@ HANG_S = 60
 
 
 def polls_in_flight(store: lastgood.Store) -> list[int]:
-    """Returns the number of calls in flight on each connection that has any, including cancelled ones."""
+    """Returns the number of long polls in flight on each connection that has any, including cancelled ones."""
     router = store.stream._long_polls
     streams = [store.stream, *(router._overflow_streams if router else ())]
-    return [len(stream._calls._in_flight) for stream in streams if stream._calls._in_flight]
+    # A watch begins with an ordinary read, which must not be mistaken for its poll.
+    counts = [sum(is_long_poll(call.args) for call in stream._calls._in_flight.values()) for stream in streams]
+    return [count for count in counts if count]
 
 
 async def wait_for_polls(store: lastgood.Store, count: int) -> None:
