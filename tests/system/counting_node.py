@@ -2,6 +2,7 @@
 
 A *step* is a call of a function on the event loop's thread. A *replay* applies the pending bulk operations of a space.
 Loops that yield after a time limit take fewer steps on a slow or busy machine, so load cannot raise the counts.
+Checkpoints are postponed while the node counts, because their steps would be added to those of an unrelated request.
 """
 
 import asyncio
@@ -12,6 +13,7 @@ import time
 from pathlib import Path
 
 from lastgood_server.cluster import node_main
+from lastgood_server.cluster.storage.checkpoint_keeper import CheckpointScheduler
 from lastgood_server.node.rollback.catch_up import CatchUp
 from lastgood_server.node.tables.events import NO_EVENTS
 
@@ -64,6 +66,7 @@ class Counts:
 async def run_with_counts(*arguments, run=node_main.run):
     counts = Counts(Path(sys.argv[-1]).with_name("counts.json"))
     follow_all = CatchUp._follow_all
+    is_due = CheckpointScheduler._is_due
 
     def counted_follow_all(self, space, pending, *arguments):
         if len(pending) > SHORT_REPLAY_OPERATIONS_MAX:
@@ -73,6 +76,7 @@ async def run_with_counts(*arguments, run=node_main.run):
         follow_all(self, space, pending, *arguments)
 
     CatchUp._follow_all = counted_follow_all
+    CheckpointScheduler._is_due = lambda self: sys.getprofile() is None and is_due(self)
     counts.loop.add_signal_handler(signal.SIGUSR1, counts.start)
     counts.loop.add_signal_handler(signal.SIGUSR2, counts.stop)
     return await run(*arguments)
