@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
+from functools import cached_property
 from typing import Any, Final, Literal, NamedTuple
 from urllib.parse import urlsplit
 
@@ -35,9 +36,19 @@ class Request(NamedTuple):
         )
 
 
-class Response(NamedTuple):
-    status: int
-    body: Any
+class Response:
+    """Decodes its body on first use, because a node disconnects the clients that do not read for a minute."""
+
+    def __init__(self, status: int, decode_body: Callable[[], Any]) -> None:
+        self.status = status
+        self._decode_body = decode_body
+
+    @cached_property
+    def body(self) -> Any:
+        return self._decode_body()
+
+    def __repr__(self) -> str:
+        return f"Response({self.status}, {self.body!r})"
 
 
 class Route(NamedTuple):
@@ -67,8 +78,8 @@ class HttpClient:
         status_line, *lines = (await self._reader.readuntil(b"\r\n\r\n")).decode().split("\r\n")[:-2]
         headers = {name.lower(): value for name, _, value in (line.partition(": ") for line in lines)}
         content = await self._reader.readexactly(int(headers.get("content-length", 0)))
-        reply = Reply(int(status_line.split()[1]), headers, content)
-        return [Response(reply.status, reply.body)]
+        status = int(status_line.split()[1])
+        return [Response(status, lambda: Reply(status, headers, content).body)]
 
     async def verify_no_surplus(self) -> None:
         await self.send([Request("GET", FINAL_TARGET)])
@@ -93,7 +104,7 @@ class StreamClient:
         while len(responses) < len(self._open_ids):
             for request_id, status, body in msgspec.msgpack.decode(await self._socket.receive_bytes()):
                 assert request_id in self._open_ids and request_id not in responses, f"surplus response: {body}"
-                responses[request_id] = Response(status, body)
+                responses[request_id] = Response(status, lambda body=body: body)
         return [responses[request_id] for request_id in self._open_ids]
 
     async def verify_no_surplus(self) -> None:
