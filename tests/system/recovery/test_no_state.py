@@ -56,7 +56,8 @@ def assert_serves(cluster, rooms):
 
 @pytest.mark.parametrize("node_ids", [["n1", "n2", "n3"], pytest.param(["n1"], marks=pytest.mark.slow)], ids="+".join)
 def test_cluster_serves_again_after_states_are_put_back(started, tmp_path, node_ids):
-    cluster = started(nodes=3, settings=SETTINGS)
+    # A timed checkpoint after the late write would remove the entries that n1 lacks from the other journals.
+    cluster = started(nodes=3, settings=SETTINGS | {"checkpoint_interval_ms": 600_000})
     user = User(cluster, tmp_path)
     rooms = save_rooms(cluster)
     cluster.stop(["n1"])  # Its log is now the shortest, so it cannot win an election.
