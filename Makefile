@@ -1,8 +1,12 @@
 # `make demo` and `make test` install what they need in .venv; nothing outside this directory is read.
 VENV := .venv
 BIN := $(VENV)/bin
-# An existing environment keeps its Python. deploy/install.py also reads PINS.
-PYTHON ?= $(if $(realpath $(BIN)/python),$(BIN)/python,python3)
+# An existing environment keeps its Python if that is still supported. The last choice is resolved outside this
+# directory, where pyenv would insist on .python-version. deploy/install.py also reads PINS.
+PYTHON_VERSION := $(file < .python-version)
+PYTHON ?= $(shell for python in $(BIN)/python python$(PYTHON_VERSION); do \
+  $$python deploy/require_platform.py 2> /dev/null && echo $$python && exit; done; \
+  cd / && python3 -c 'import shlex, sys; print(shlex.quote(sys.executable))' 2> /dev/null || echo python3)
 # Tests with real nodes spend much of their time waiting, so four workers keep two cores busy.
 WORKERS ?= 4
 SEEDS ?= 0:100
@@ -18,9 +22,9 @@ TRUST_FUZZ_SECONDS ?= 60
 SEED ?= 1
 STAMP := $(VENV)/.installed
 SERVER_STAMP := $(VENV)/.runs
-MERMAID_VERSION := 12.4.1
+MERMAID_VERSION := 13.0.0
 MERMAID_STAMP := $(VENV)/docs/mermaid/.$(MERMAID_VERSION)
-INSTALL := deploy/install.py constraints.txt pyproject.toml
+INSTALL := .python-version deploy/install.py constraints.txt pyproject.toml
 
 # The tests start hundreds of node processes. Without cached bytecode, each would compile every module again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -66,12 +70,12 @@ setup: $(STAMP)
 
 # The demo and the examples skip the development tools, which take a while to install.
 $(STAMP): $(INSTALL)
-	@$(PYTHON) deploy/require_linux.py
+	@$(PYTHON) deploy/require_platform.py
 	@$(PYTHON) deploy/install.py $(VENV) dev
 	@touch $(STAMP) $(SERVER_STAMP)
 
 $(SERVER_STAMP): $(INSTALL)
-	@$(PYTHON) deploy/require_linux.py
+	@$(PYTHON) deploy/require_platform.py
 	@$(PYTHON) deploy/install.py $(VENV)
 	@touch $(SERVER_STAMP)
 
@@ -206,7 +210,7 @@ bom:
 	@rm -rf $(VENV)/bom && mkdir -p $(VENV)/bom results
 	@$(PYTHON) -m venv $(VENV)/bom/runs && $(VENV)/bom/runs/bin/pip install --quiet -c constraints.txt '.[server]'
 	@$(VENV)/bom/runs/bin/pip uninstall --quiet --yes pip setuptools
-	@$(PYTHON) -m venv $(VENV)/bom/tool && $(VENV)/bom/tool/bin/pip install --quiet cyclonedx-bom==7.5.0
+	@$(PYTHON) -m venv $(VENV)/bom/tool && $(VENV)/bom/tool/bin/pip install --quiet cyclonedx-bom==9.0.2
 	@env -u PYTHONPATH $(VENV)/bom/tool/bin/cyclonedx-py environment $(VENV)/bom/runs/bin/python \
 	  --pyproject pyproject.toml --output-reproducible --output-file results/lastgood.cdx.json
 	@rm -r $(VENV)/bom; echo results/lastgood.cdx.json

@@ -14,20 +14,21 @@ import sys
 import sysconfig
 import tempfile
 import time
+import tomllib
 from pathlib import Path
 from typing import Final, NamedTuple
 
 ROOT: Final = Path(__file__).resolve().parents[1]
-PYTHON_MIN: Final = (3, 11)
 PYTHON: Final = f"Python {sys.version_info.major}.{sys.version_info.minor}"
-PYTHON_WITH_WHEELS: Final = "python3.14"  # the newest for which the server needs no compiler
+# This is the newest Python for which the server needs no compiler.
+PYTHON_WITH_WHEELS: Final = "python" + (ROOT / ".python-version").read_text().strip()
 # "required" installs the versions of constraints.txt, and "none" the newest that pyproject.toml allows. "preferred"
 # falls back from the former to the latter if a pinned version is unavailable for this Python.
 PINS_MODES: Final = ("preferred", "required", "none")
 SETUPTOOLS_REQUIREMENT: Final = "setuptools>=77"  # as in pyproject.toml
-# It resolves packages twice as fast as the pip of Python 3.11. A Python that is newer than this pip keeps its own.
-PIP_REQUIREMENT: Final = "pip==26.3.1; python_version < '3.16'"
+PIP_REQUIREMENT: Final = "pip==26.3.1; python_version < '3.16'"  # A Python that is newer than this pip keeps its own.
 SOURCE_ONLY_PACKAGES: Final = ("pysyncobj",)  # pure Python, but published without a wheel
+COMPILED_PACKAGES: Final = ("lz4",)  # no release has a wheel for Python 3.15
 OPTIONAL_EXTRA: Final = "optional-tests"
 STEP_PREFIXES: Final = ("Collecting ", "Downloading ", "Building ", "Installing ")
 IGNORED_WARNING: Final = "WARNING: Location "  # pip is configured with a wheel directory that does not exist
@@ -86,13 +87,14 @@ class Installer:
         return self._pip("--prefer-binary", *project)
 
     def _install_pinned(self, *project: str) -> Outcome:
-        # Isolated builds would install setuptools several times.
-        outcome = self._pip(PIP_REQUIREMENT, SETUPTOOLS_REQUIREMENT)
+        names = re.findall(r"^([\w.-]+)==", (ROOT / "constraints.txt").read_text(), re.MULTILINE)
+        # Only these need an isolated build. For the others, isolation would install setuptools several times.
+        compiled_names = [name for name in names if name in COMPILED_PACKAGES]
+        outcome = self._pip(PIP_REQUIREMENT, SETUPTOOLS_REQUIREMENT, *compiled_names)
         if outcome.status:
             return outcome
         # A pinned version without a wheel usually predates this Python, and would take long to compile or fail to.
-        names = re.findall(r"^([\w.-]+)==", (ROOT / "constraints.txt").read_text(), re.MULTILINE)
-        wheel_names = ",".join(name for name in names if name not in SOURCE_ONLY_PACKAGES)
+        wheel_names = ",".join(name for name in names if name not in SOURCE_ONLY_PACKAGES + COMPILED_PACKAGES)
         return self._pip("--no-build-isolation", f"--only-binary={wheel_names}", *project)
 
     def install_optional_tools(self, requirements: list[str]) -> Outcome:
@@ -124,9 +126,6 @@ class Installer:
 
 
 def main(directory: str, *extras: str) -> int:
-    if sys.version_info < PYTHON_MIN:
-        print(f"Python 3.11 or newer is needed, this is {sys.version.split()[0]}; choose one: make PYTHON=python3.12")
-        return 1
     pins = os.environ.get("PINS") or PINS_MODES[0]
     if pins not in PINS_MODES:
         print(f"invalid PINS {pins!r}: choose one of {', '.join(PINS_MODES)}", file=sys.stderr)
@@ -148,8 +147,6 @@ def main(directory: str, *extras: str) -> int:
 
 
 def read_optional_requirements() -> list[str]:
-    import tomllib  # An older Python lacks this module, and must reach the version check.
-
     project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
     return list(project["optional-dependencies"][OPTIONAL_EXTRA])
 

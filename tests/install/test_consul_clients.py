@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(1800)]
 @pytest.mark.parametrize(
     ("package", "ways"),
     [
-        ("py-consul[asyncio]==1.8.0", ["sync", "asyncio"]),
+        ("py-consul[asyncio]==1.9.0", ["sync", "asyncio"]),
         ("python-consul2[asyncio]==0.1.5", ["sync", "asyncio"]),
         ("python-consul==1.1.0", ["sync"]),
         ("consul-kv==0.7.4", ["consul-kv"]),

@@ -6,7 +6,7 @@ import sys
 import pytest
 
 import lastgood_server
-from deploy.require_linux import require_linux
+from deploy.require_platform import require_platform
 
 WITHOUT_POSIX = """
 import asyncio, os, signal, socket, sys, aiohttp
@@ -29,9 +29,9 @@ def test_client_imports_without_posix_functions():
 
 
 def test_platform_check_of_make_suggests_compose():
-    require_linux("linux")
+    require_platform("linux", (3, 14))
     with pytest.raises(SystemExit, match="docker compose up -d"):
-        require_linux("darwin")
+        require_platform("darwin", (3, 14))
 
 
 @pytest.mark.parametrize("command", ["demo", "up --detach", "node", "chaos run partition-leader"])
