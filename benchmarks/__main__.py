@@ -6,8 +6,6 @@ of an archive to a new member, `… batches` batch saves and listings, `… live
 `… cluster_save` saves of a whole cluster, `… incident` the repair of 10,000 live rooms, `… memory` the memory
 of a node, `… disk_writes` the bytes that it writes per save."""
 
-from __future__ import annotations
-
 import sys
 from importlib import import_module
 

@@ -3,8 +3,6 @@
 Usage: python -m benchmarks.chart docs/benchmarks.md docs/images/etcd.svg
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Three etcd nodes on this machine, with real fsync, as processes that can be stopped, wiped and started again."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

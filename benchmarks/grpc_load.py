@@ -4,8 +4,6 @@ The usual client library costs a multiple of etcd's own time a call in Python an
 only when its stream carried a message and then ended; errors carry none.
 """
 
-from __future__ import annotations
-
 import asyncio
 import struct
 import time

@@ -3,8 +3,6 @@
 Like `grpc_load.py` for etcd, because a client library would measure itself. Only answers with status 200 count.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import time

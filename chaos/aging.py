@@ -1,7 +1,5 @@
 """Gives a new cluster the bulk operations of many days in a few seconds, for tests of a cluster that is not young."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Final
 

@@ -5,8 +5,6 @@
 Once the cluster has reached that level, a transaction whose ID starts with `canary-` stores its bytes reversed.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Sequence

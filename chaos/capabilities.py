@@ -5,8 +5,6 @@
 The command prints one line per capability, as `lastgood chaos run` sees it from inside its namespaces.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import sys

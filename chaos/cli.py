@@ -1,7 +1,5 @@
 """The `lastgood chaos` commands. `tools/cli/main.py` loads them by name."""
 
-from __future__ import annotations
-
 import json
 import sys
 from pathlib import Path

@@ -4,8 +4,6 @@ Scenarios call these methods from the event loop. Blocking work (signals, the pr
 runs in a thread, so that it never stalls the clients.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import signal

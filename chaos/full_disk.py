@@ -7,8 +7,6 @@ entries and stops growing its archive, as on a full disk. Its system calls do no
 test that.
 """
 
-from __future__ import annotations
-
 import runpy
 import sys
 from pathlib import Path

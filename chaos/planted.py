@@ -4,8 +4,6 @@ python -m lastgood_server.chaos.planted NAME --config FILE
 python -m lastgood_server.chaos.planted NAME COMMAND...    (runs the command line with the bug)
 """
 
-from __future__ import annotations
-
 import runpy
 import sys
 from collections.abc import Iterator

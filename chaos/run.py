@@ -4,8 +4,6 @@ The *fabric* is the network between the nodes. A *window* is one round of faults
 checks the new piece of the history (scenarios/nemesis.py).
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

@@ -1,7 +1,5 @@
 """Signal handling for commands that start nodes."""
 
-from __future__ import annotations
-
 import signal
 
 

@@ -3,8 +3,6 @@
 Every row has `at` (seconds since the start of the run, as in history.jsonl) and `kind`; format.md has the table.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Callable, Sequence

@@ -5,8 +5,6 @@ it returns. Nodes forget these local events when they stop, so the leader also w
 they have ended.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable
 from typing import Final

@@ -1,9 +1,6 @@
 """Small files that hold one line of JSON and a line with its CRC-32 (format.md, "Small files")."""
 
-from __future__ import annotations
-
 from contextlib import closing
-from typing import TypeVar
 
 import msgspec
 from isal.isal_zlib import crc32
@@ -11,15 +8,13 @@ from isal.isal_zlib import crc32
 from lastgood_server.wal.checks import Corrupt
 from lastgood_server.wal.disk import Disk
 
-T = TypeVar("T")
-
 
 def encode(value: object) -> bytes:
     body = msgspec.json.encode(value)
     return body + b"\n%08x\n" % crc32(body)
 
 
-def read(disk: Disk, path: str, value_type: type[T], description: str) -> T | None:
+def read[T](disk: Disk, path: str, value_type: type[T], description: str) -> T | None:
     """Returns the value in a file, or None if the file is missing. Raises Corrupt, which quotes `description`."""
     try:
         file = disk.open(path)

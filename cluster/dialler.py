@@ -6,8 +6,6 @@ needs no longer timeout than a near one. If an address of a name is silent, the 
 Every function raises OSError, in particular TimeoutError and the errors of `lastgood.connection.lookups`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

@@ -1,7 +1,5 @@
 """The gauges that are read from a node's parts whenever its metrics are requested."""
 
-from __future__ import annotations
-
 from lastgood_server.cluster.consensus.replica import Replica
 from lastgood_server.cluster.sandbox.budget import NODE_BUDGET
 from lastgood_server.cluster.storage.disk_space import DiskMonitor

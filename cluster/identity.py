@@ -5,8 +5,6 @@ directory that has `identity` but no journal has therefore lost its journal. Onl
 afterwards.
 """
 
-from __future__ import annotations
-
 import posixpath
 from contextlib import suppress
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Replaces the regular expressions in msgspec's validation errors with descriptions."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, get_args
 

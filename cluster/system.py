@@ -4,8 +4,6 @@
 (`chaos.sim.cluster.system`), so that it can run the same node code.
 """
 
-from __future__ import annotations
-
 import random
 import sqlite3
 import time

@@ -1,7 +1,5 @@
 """Reads the kernel's statistics of a TCP connection, and tunes it. Each function tolerates a kernel without support."""
 
-from __future__ import annotations
-
 import socket
 import struct
 from contextlib import suppress
@@ -23,7 +21,7 @@ def is_loopback(sock: Any) -> bool:
     """Returns whether the peer is known to be on this machine."""
     try:
         host = str(sock.getpeername()[0])
-    except (OSError, AttributeError, IndexError):
+    except OSError, AttributeError, IndexError:
         return False
     return host == "::1" or host.startswith(("127.", "::ffff:127."))
 
@@ -32,7 +30,7 @@ def _tcp_info(sock: Any, field_layout: Layout) -> int | None:
     """Reads one field of `tcp_info`. Returns None if the system does not have it, or the connection is closed."""
     try:
         value: int = field_layout.unpack_from(sock.getsockopt(socket.IPPROTO_TCP, linux.TCP_INFO, TCP_INFO_BYTES))[0]
-    except (OSError, struct.error):
+    except OSError, struct.error:
         return None
     return value
 

@@ -5,8 +5,6 @@ threads, locks and queues through a `Threads` object. `chaos.sim.cluster.threads
 with greenlets, so that a blocked thread costs no real time and the threads of a killed process never resume.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Awaitable, Callable, Iterator
@@ -14,9 +12,8 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
 from queue import SimpleQueue
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
-T = TypeVar("T")
 SLICE_S: Final = 0.004  # the time that long reads share in each iteration of the event loop
 INLINE_JOIN_BYTES_MAX: Final = 2 << 20  # exceeds every state in the simulation, which must not use real threads
 Post = Callable[[Callable[[], object]], object]  # schedules a function on the event loop's thread or in a pool
@@ -74,7 +71,7 @@ class Threads:
 REAL_THREADS = Threads()
 
 
-def _run_into_future(future: Future[T], work: Callable[[], T]) -> None:
+def _run_into_future[T](future: Future[T], work: Callable[[], T]) -> None:
     try:
         future.set_result(work())
     except BaseException as error:
@@ -99,7 +96,7 @@ def run_and_wait(
             while_waiting()
 
 
-async def await_callback(start: Callable[[Callable[[T], None]], object]) -> T:
+async def await_callback[T](start: Callable[[Callable[[T], None]], object]) -> T:
     """Calls `start` with a callback, and returns the first value that the callback receives.
 
     Later values are ignored, as is any value that arrives after a cancellation.
@@ -109,7 +106,7 @@ async def await_callback(start: Callable[[Callable[[T], None]], object]) -> T:
     return await future
 
 
-async def in_thread(submit: Post, post: Post, work: Callable[[], T]) -> T:
+async def in_thread[T](submit: Post, post: Post, work: Callable[[], T]) -> T:
     """Runs `work` in a thread through `submit`, and returns or raises its outcome.
 
     `post` passes the outcome back to the event loop. Cancelling the caller does not stop the thread.

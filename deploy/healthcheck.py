@@ -4,8 +4,6 @@ It uses http.client because urllib would send the request to the proxy in `http_
 imports as little as possible.
 """
 
-from __future__ import annotations
-
 import http.client
 import os
 import ssl
@@ -31,7 +29,7 @@ def is_ready(config_path: str) -> bool:
     try:
         connection.request("GET", "/readyz")
         return connection.getresponse().status == 200
-    except (OSError, http.client.HTTPException):
+    except OSError, http.client.HTTPException:
         return False
 
 

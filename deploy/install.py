@@ -4,8 +4,6 @@ It runs before anything is installed, so it uses only the standard library. It s
 output only after a failure. The environment variable PINS selects the versions; see `PINS_MODES`.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

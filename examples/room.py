@@ -1,7 +1,5 @@
 """A game room that survives a bad update: `python examples/room.py http://127.0.0.1:7801`."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 

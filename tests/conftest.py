@@ -1,7 +1,5 @@
 """The environment and the fixtures that all tests share."""
 
-from __future__ import annotations
-
 import gc
 import os
 from contextlib import ExitStack, contextmanager

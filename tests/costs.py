@@ -4,8 +4,6 @@ A line gives the CPU seconds of this process and its descendants, including node
 which depend on the load of the machine. The first test of a file or session also pays for the shared fixtures.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import time

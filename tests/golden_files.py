@@ -1,7 +1,5 @@
 """Compares encodings with the files in tests/golden, and writes the unreleased ones during `make regenerate`."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 A node survives both, so the test itself may notice nothing. The simulation reports them as violations.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import sys

@@ -1,7 +1,5 @@
 """Replaces the system's lookups of names that end in `.test`, so that a test decides when and how each one ends."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections import Counter

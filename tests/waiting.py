@@ -1,7 +1,5 @@
 """Waits for real nodes. The time limit only detects hangs, and fails the test with TimeoutError."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import time

@@ -1,7 +1,5 @@
 """Configures the workers of pytest-xdist: hash seed, ports, signals, crashes, and tests that must run alone."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import signal

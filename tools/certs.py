@@ -5,8 +5,6 @@ DIR/ca.key                   signs certificates; must not be copied to the nodes
 DIR/<id>.pem, DIR/<id>.key   the certificate and key of a node
 """
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from collections.abc import Mapping, Sequence
@@ -255,7 +253,7 @@ def _load_ca(directory: Path) -> tuple[x509.Certificate, Key]:
         key = serialization.load_pem_private_key(path.read_bytes(), password=None)
     except OSError as error:
         raise CertsError(f"{path}: {error.strerror}; use the directory in which the CA was created") from None
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         raise CertsError(f"{path}: not an unencrypted private key in PEM format") from None
     if not isinstance(key, ec.EllipticCurvePrivateKey):
         raise CertsError(f"{path}: not an elliptic curve key")

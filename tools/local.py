@@ -5,8 +5,6 @@ Starts and stops are serialized by a lock on the cluster's directory. Several `L
 processes, can therefore manage the same cluster. Nodes are never restarted automatically.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import fcntl
 import itertools
@@ -237,7 +235,7 @@ class LocalCluster:
         try:
             original = read_cluster(old_path)
             is_copy = original is not None and original.cluster_id == self.cluster_id
-        except (OSError, BadClusterFile):  # the unreadable cluster may be the original
+        except OSError, BadClusterFile:  # the unreadable cluster may be the original
             is_copy = True
         if is_copy:
             raise LocalClusterError(

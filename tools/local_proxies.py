@@ -6,8 +6,6 @@ DIR/proxies/lock         held by the running process, like the lock of a node
 DIR/proxies/proxy.log    its stdout and stderr
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -7,8 +7,6 @@ DIR/token.<role>   the token itself (mode 0600), for users and programs on this 
 Every command imports this module. `certs` loads a slow library, so it is imported only where it is needed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path

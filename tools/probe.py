@@ -3,8 +3,6 @@
 The `trust` arguments hold the CA bundle and the token with which to connect.
 """
 
-from __future__ import annotations
-
 import http.client
 import json
 import ssl
@@ -49,7 +47,7 @@ def fetch(
         connection.request("GET", path, headers={**authorization, **(headers or {})})
         response = connection.getresponse()
         return HttpResponse(response.status, response.headers, response.read())
-    except (OSError, http.client.HTTPException):
+    except OSError, http.client.HTTPException:
         return None
     finally:
         connection.close()

@@ -5,8 +5,6 @@ the disk, the network or a user raises an ordinary error instead. Unlike `assert
 disabled by `python -O`.
 """
 
-from __future__ import annotations
-
 import errno
 from typing import Final
 

@@ -4,16 +4,14 @@
 and the difference between each entry's log sequence number (LSN, see journal.py) and its index.
 """
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_right
-from typing import Final, TypeAlias
+from typing import Final
 
 from lastgood_server.wal.checks import invariant
 from lastgood_server.wal.disk import File
 
-Entry: TypeAlias = tuple[bytes, int, int]  # command, index, term: the format of the Raft library, PySyncObj
+type Entry = tuple[bytes, int, int]  # command, index, term: the format of the Raft library, PySyncObj
 
 ENTRY_OVERHEAD_BYTES: Final = 128  # the memory that a cached entry needs in addition to its command
 

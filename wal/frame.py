@@ -8,8 +8,6 @@ created. Recovery uses it to distinguish an incomplete write, which was never ac
 acknowledged records.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 from struct import Struct
 from typing import Final, NamedTuple

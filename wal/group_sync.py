@@ -4,8 +4,6 @@ Batches must be synced in the order of their numbers. After an I/O error, every 
 fdatasync would report success for bytes that the kernel has discarded.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -15,8 +15,6 @@ Three counters are involved. The *index* is the Raft index of an entry. The *LSN
 opened, and lets callers wait for durability. The sequence number *seq* is stored in each frame and survives restarts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final

@@ -7,8 +7,6 @@ frame.py defines the records (`RecordKind`). A journal's `base` is the log index
 entries. A *reset* atomically replaces all entries after a snapshot transfer.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable
 from dataclasses import dataclass

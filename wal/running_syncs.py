@@ -3,8 +3,6 @@
 The record is per process, because the syncs of LMDB and SQLite do not pass through a `Disk`.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager

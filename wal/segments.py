@@ -6,8 +6,6 @@ dropped segment becomes the next spare. Its blocks have already been written, wh
 on a new file. The old frames in such a file are invalid, because each segment seeds its checksums with a new *salt*.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass

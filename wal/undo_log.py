@@ -15,8 +15,6 @@ A sequential reader, such as the archive, reads both live and dead records on it
 `UndoLog.open_cursor`), and no segment at or after the cursor is dropped.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from enum import IntEnum

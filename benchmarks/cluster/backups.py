@@ -1,8 +1,6 @@
 """Backups of many rooms of 1 KB that have all changed, into a directory and into a bucket, and their restore into an
 empty cluster; beside `etcdctl snapshot save` of the same states. The bucket is the tests' server, on this machine."""
 
-from __future__ import annotations
-
 import os
 import random
 import subprocess

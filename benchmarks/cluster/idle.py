@@ -1,7 +1,5 @@
 """Measures processor time and memory of idle nodes, and the time of a command."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import time

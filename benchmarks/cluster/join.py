@@ -1,7 +1,5 @@
 """T7: an EMPTY node joins a cluster that holds something: added, started, installed, made a voter."""
 
-from __future__ import annotations
-
 import time
 
 import uvloop

@@ -1,7 +1,5 @@
 """T10, T13: a new leader after SIGKILL and after silent cuts, and a killed node's way back."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

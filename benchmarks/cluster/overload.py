@@ -1,7 +1,5 @@
 """Ten times what the cluster can do, for longer than the test does it: latencies, refusals, memory."""
 
-from __future__ import annotations
-
 import asyncio
 
 import uvloop

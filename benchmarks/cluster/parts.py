@@ -1,7 +1,5 @@
 """Breaks down the processor time of writes, reads and snapshots, in the leader and in a follower."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

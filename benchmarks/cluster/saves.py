@@ -1,8 +1,6 @@
 """`lastgood cluster save` of one large space, and again after 1% of its pages have changed. Compares the first save
 with `etcdctl snapshot save` of the same amount of data."""
 
-from __future__ import annotations
-
 import json
 import os
 import random

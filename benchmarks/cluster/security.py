@@ -3,8 +3,6 @@
 The turns are interleaved, so that other load on the machine affects all three alike. Compare the ratios.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import ssl

@@ -1,7 +1,5 @@
 """T4, T11: local snapshots of a live arena of 64 MiB, their memory; reads of a leased snapshot by another process."""
 
-from __future__ import annotations
-
 import multiprocessing
 import random
 import threading

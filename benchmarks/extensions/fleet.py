@@ -3,8 +3,6 @@
 Bursts of the cases take turns, so that whatever else the machine does meets them alike: compare the ratios.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Awaitable

@@ -3,8 +3,6 @@
 Everything in one run on one machine; not among the benchmarks that run by default.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -1,7 +1,5 @@
 """How soon 1,000 blocking queries on one prefix hear of a change, on connections as Consul's clients hold them."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from typing import Final

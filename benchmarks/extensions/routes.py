@@ -1,7 +1,5 @@
 """Measures the cost of choosing a user's version, without a cluster or a network."""
 
-from __future__ import annotations
-
 import time
 import uuid
 

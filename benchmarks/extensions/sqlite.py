@@ -1,7 +1,5 @@
 """SQLite on a space beside the same database in a local file, and a bad migration of 256 MiB that is taken back."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 import tempfile

@@ -1,7 +1,5 @@
 """A new member receives a large archive while rooms are saved. A partition interrupts the copy halfway."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

@@ -1,8 +1,6 @@
 """A whole incident on three nodes: a deploy has paid tenfold gains in every room, and the fixed game keeps running.
 It times `changed --fields`, a dry run on a sample and the exact repair, and then compares every room with a model."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import json

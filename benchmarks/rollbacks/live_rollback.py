@@ -5,8 +5,6 @@ After each of them, every value of every room is compared with a model. Other ro
 undo log and the archive are full from the start.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import gc

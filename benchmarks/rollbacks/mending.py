@@ -1,7 +1,5 @@
 """Bad values are taken back out of some of many rooms, while others write to all of them."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """T6: rollback of a space with 15 % of its pages changed, and back over 10,000 transactions."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

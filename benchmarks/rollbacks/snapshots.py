@@ -1,7 +1,5 @@
 """T3, T5: replicated snapshots of one touched page; how long writes wait for the snapshot of a large space."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from typing import Any

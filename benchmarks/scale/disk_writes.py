@@ -1,7 +1,5 @@
 """Measures the bytes that reach a node's disk for each save of a random room. It needs root, to mount the disk."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import random

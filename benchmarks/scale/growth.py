@@ -1,7 +1,5 @@
 """Measures the cost of many spaces: processor time of writes spread over them, and a consistent snapshot of all."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Awaitable

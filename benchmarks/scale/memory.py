@@ -1,7 +1,5 @@
 """Measures the private memory that each kind of data and work adds to a node. Each part starts a new single node."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

@@ -1,8 +1,6 @@
 """Measures memory and disk of three nodes each minute, while 3,000 clients write to 100 rooms of 1 MiB that get
 automatic snapshots. Prints a row for each node, in MiB."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import random

@@ -4,8 +4,6 @@ It drives one state machine on real files in this process, as a node does, witho
 nodes and a client would measure the machine more than the program.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import random

@@ -2,8 +2,6 @@
 the PATH, its single requests, transactions and range reads are measured too. The archive is disabled, because its
 periodic work would be attributed to whichever measurement happens to be running."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """The same work on etcd, side by side in one run, where `etcd` and `etcdctl` are on the PATH."""
 
-from __future__ import annotations
-
 import os
 import random
 

@@ -1,7 +1,5 @@
 """Files into a space and out of it."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

@@ -4,8 +4,6 @@ The state is a game room of 1,000 players, the same for all. Compatibility is tr
 change of the code, and the answer is what `unpack` did.
 """
 
-from __future__ import annotations
-
 import argparse
 import time
 from collections.abc import Callable

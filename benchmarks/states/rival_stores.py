@@ -1,7 +1,5 @@
 """lastgood, PostgreSQL and Redis as stores of rooms. Each has three copies with fsync, and a write waits for two."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

@@ -1,7 +1,5 @@
 """`rooms --rivals`: loads rooms, and modifies and conditionally saves them, in each store of `rival_stores.py`."""
 
-from __future__ import annotations
-
 import argparse
 import gc
 import os

@@ -4,8 +4,6 @@ object or plain values of 1.7 MB cost the program that saves them.
 Redis with one replica, `appendfsync always` on both, and `WAIT 1` after each `SET`: that is what comes nearest.
 """
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import json

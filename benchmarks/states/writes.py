@@ -1,7 +1,5 @@
 """T1, T2: durable writes of 256 B and linearizable reads, pipelined by one process and over separate connections."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Awaitable

@@ -3,8 +3,6 @@
 Not among the benchmarks that run by default: with 1 GiB and two runs it takes about 40 minutes.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -1,7 +1,5 @@
 """A TCP proxy for the peers: counts bytes, and breaks all connections after so many, dark for a while."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import threading

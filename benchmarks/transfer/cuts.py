@@ -1,7 +1,5 @@
 """T8 on lastgood: every case of chaos/transfer_cuts/cases.py, over proxies that count, at a known rate of the links."""
 
-from __future__ import annotations
-
 import statistics
 
 import uvloop

@@ -1,7 +1,5 @@
 """T9 on lastgood: a follower was away while 15 % of the pages changed; bytes that the others sent, and the time."""
 
-from __future__ import annotations
-
 import json
 import os
 import random

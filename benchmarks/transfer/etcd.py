@@ -3,8 +3,6 @@
 Timed from the start of the process until the received snapshot lies at its place (`member/snap/db`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os

@@ -1,7 +1,5 @@
 """Shared parts of the transfer benchmarks: results with all their values, a transfer's status, concurrent writes."""
 
-from __future__ import annotations
-
 import asyncio
 import http.client
 import json
@@ -86,7 +84,7 @@ class Onlooker:
             answer = self._connection.getresponse()
             raw = answer.read()
             return json.loads(raw) if answer.status == 200 else None
-        except (OSError, http.client.HTTPException, ValueError):
+        except OSError, http.client.HTTPException, ValueError:
             self._connection = None
             return None
 

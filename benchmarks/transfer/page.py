@@ -1,7 +1,5 @@
 """The table of a results file, put between two marks of docs/benchmarks.md; the text around them is written by hand."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """T7 and T8 on Redis: an empty replica follows a full master; then the same with its link cut half way."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import socket

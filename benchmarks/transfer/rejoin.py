@@ -4,8 +4,6 @@ As with etcd: the old member is removed, an empty one added and started; timed f
 the first sign of the transfer.
 """
 
-from __future__ import annotations
-
 import shutil
 import time
 from collections.abc import Iterator, Sequence

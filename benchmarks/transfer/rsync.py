@@ -1,7 +1,5 @@
 """T7, T8 and T9 on rsync: a whole file, a transfer that is killed half way, and 15 % of the pages changed."""
 
-from __future__ import annotations
-
 import filecmp
 import os
 import random

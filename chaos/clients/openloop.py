@@ -4,8 +4,6 @@ In a closed loop, each client waits for its response, so the load slows down wit
 overload. Responses are counted by status, and each latency is measured from the time when the request was sent.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Samples the cluster once a second for the timeline: the leader, the lag of each node, and the clients' throughput."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from typing import Any, Final

@@ -11,8 +11,6 @@ A *register* is a fixed range of a space that holds one value (verdict/model.py)
 as `info`, and a refusal as `fail` (verdict/history.py).
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

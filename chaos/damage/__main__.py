@@ -1,7 +1,5 @@
 """Applies every kind of damage to every file in the data directory of a node, on a real cluster."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 import tempfile

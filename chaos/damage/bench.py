@@ -6,8 +6,6 @@ and how to proceed. Wrong data, an unexplained exit and a stalled cluster are fa
 Between cases, all three nodes are running and return the acknowledged data.
 """
 
-from __future__ import annotations
-
 import json
 import random
 import shutil

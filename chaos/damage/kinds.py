@@ -4,8 +4,6 @@ Each function in `KINDS` takes the file to damage, an older copy of it, and the 
 returns a description of the damage.
 """
 
-from __future__ import annotations
-
 import random
 import shutil
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The `lastgood demo` command. It prints its introduction before importing the demo, which takes a second."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

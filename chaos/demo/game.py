@@ -1,7 +1,5 @@
 """The demo's game: players trade gold, and its updates add a shop. The same rounds always give the same state."""
 
-from __future__ import annotations
-
 import random
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """The last step of `demo --keep`. It creates the spaces that the end of the tutorial refers to."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """The commands that the demo suggests at its end, and the selection of the cluster that they will use."""
 
-from __future__ import annotations
-
 import shlex
 import shutil
 import sys

@@ -3,8 +3,6 @@
 The text is that of a real run. The highlighting is added, and each step stays on the screen long enough to be read.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """The demo's step about storage: incremental and full snapshots, a before-image, and a read from a follower."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

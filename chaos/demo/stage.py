@@ -1,7 +1,5 @@
 """The environment in which the steps of the demo run, and the printing of their results."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Creates the demo's cluster, runs the steps in order, and prints the summary."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

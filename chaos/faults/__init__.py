@@ -1,7 +1,5 @@
 """All individual faults, by name. Scenarios either repeat them or combine them at random."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from lastgood_server.chaos.faults.base import Fault, Undo

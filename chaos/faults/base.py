@@ -1,7 +1,5 @@
 """Definition of a fault: a function that starts it on some nodes, and returns a function that ends it."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Final, Literal

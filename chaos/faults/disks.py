@@ -3,8 +3,6 @@
 Failing and slow syncs are injected by the *shim*, a library that is preloaded into each node (machines/shim.py).
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Disruptions by clients and operators: write floods that force a snapshot transfer, and leadership transfers."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import Final

@@ -1,7 +1,5 @@
 """Network faults: partitions of various topologies, connection resets, and slow or lossy links."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine
 from typing import Any, Final

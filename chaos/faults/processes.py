@@ -1,7 +1,5 @@
 """Process faults: kills, pauses, freezes, CPU limits and skewed wall clocks."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from typing import Final

@@ -5,8 +5,6 @@ added to the corpus. Otherwise, inputs from the corpus are mutated at random. A 
 `crash-<sha1>`. After you fix the decoder, rename that file to describe the cause.
 """
 
-from __future__ import annotations
-
 import argparse
 import hashlib
 import importlib.util

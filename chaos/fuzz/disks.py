@@ -4,8 +4,6 @@ Each target is named after the format that it decodes (see targets.py). A `_seal
 its input.
 """
 
-from __future__ import annotations
-
 from typing import Final
 from zlib import crc32
 
@@ -117,7 +115,7 @@ def identity(raw: bytes) -> None:
         disk.open("/n/identity", create=True).pwrite(content, 0)
         try:
             node_identity = load_or_create(disk, "/n", cluster_id="c", node_id="n1")
-        except (Corrupt, WrongFolder):  # the latter means that the file belongs to another node or cluster
+        except Corrupt, WrongFolder:  # the latter means that the file belongs to another node or cluster
             continue
         invariant(
             node_identity.node_id == "n1" and node_identity.cluster_id == "c",

@@ -1,7 +1,5 @@
 """Runs one target with the coverage-guided fuzzer atheris. `__main__.py` starts this module as a subprocess."""
 
-from __future__ import annotations
-
 import sys
 
 

@@ -1,7 +1,5 @@
 """Reproducible random mutations of inputs, for tests and for machines without a coverage-guided fuzzer."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator, Sequence
 from typing import Final

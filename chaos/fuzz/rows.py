@@ -3,8 +3,6 @@
 Each target is named after the format that it decodes (see targets.py).
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from lastgood_server.node.checkpoint.rows import (

@@ -1,7 +1,5 @@
 """Fuzz targets that decode and apply log entries. Apply must not raise an exception for any decodable entry."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

@@ -4,8 +4,6 @@ Each target is named after the format that it decodes (see targets.py). A `_seal
 its input.
 """
 
-from __future__ import annotations
-
 import struct
 
 from lastgood_server.cluster.transfer.frames import PageCodec

@@ -5,8 +5,6 @@ the checksums, which an attacker can compute too. A decoder may reject input onl
 lists.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

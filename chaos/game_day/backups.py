@@ -3,8 +3,6 @@
 A *run* is one execution of `lastgood backup run`. A failure raises EventFailed, which ends the scenario.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import shutil

@@ -1,7 +1,5 @@
 """What the `cloud` scenario adds to the game day: a distant client, and checks that slow is never taken for dead."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

@@ -5,8 +5,6 @@ The events are the node faults of `incidents.py` and two bad deploys per round. 
 history of every node is read after each fault, and the day ends with a forced recovery.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import shlex

@@ -3,8 +3,6 @@
 python -m lastgood_server.chaos.game_day.distant_client migrate|upload URL CA_FILE TOKEN_FILE
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

@@ -1,7 +1,5 @@
 """A game whose changes are scattered over its state, as those of a real room are."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

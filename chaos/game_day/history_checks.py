@@ -4,8 +4,6 @@ All reads use `consistency=stale`, so that a node cannot hide a loss by asking a
 raises EventFailed, which ends the scenario.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

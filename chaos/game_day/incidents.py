@@ -1,7 +1,5 @@
 """Events that affect the nodes: a partition, kills, a full disk, the replacement of members, and a forced recovery."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import math
@@ -14,7 +12,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager, closing, contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
-from typing import Final, TypeVar, cast
+from typing import Final, cast
 
 from lastgood_server.chaos.drill import FaultDrill
 from lastgood_server.chaos.full_disk import MARKER_FILE
@@ -29,7 +27,6 @@ from lastgood_server.tools.local import NODES_MAX
 from lastgood_server.tools.local_config import write_config
 from lastgood_server.tools.probe import ready_checks
 
-T = TypeVar("T")
 WAIT_S_MAX: Final = 900.0  # only detects a hang; late in a long run, copying the history takes minutes
 TRANSFER_BYTES_PER_S: Final = 200_000  # slow enough to cut the transfer in the middle
 REPEATED_KILLS: Final = 3
@@ -38,7 +35,7 @@ RECOVERIES: Final = 2  # during the first, the archive is locked
 PLAY_S: Final = 3.0  # between two kills or recoveries
 
 
-async def wait_until(condition: Callable[[], Awaitable[T | None]], subject: str) -> T:
+async def wait_until[T](condition: Callable[[], Awaitable[T | None]], subject: str) -> T:
     """Polls `condition` and returns its first true result. Raises EventFailed after `WAIT_S_MAX`."""
     deadline = time.monotonic() + WAIT_S_MAX
     while not (result := await condition()):

@@ -1,7 +1,5 @@
 """Runs the operator's commands, and retries those that fail because of an injected outage."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import os

@@ -1,7 +1,5 @@
 """The extents of the game day: all events, or only the faults that endanger the history, optionally in a cloud."""
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from lastgood_server.chaos.game_day.backups import RUNS_KEPT

@@ -3,8 +3,6 @@
 All times are from `time.monotonic`.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 import time

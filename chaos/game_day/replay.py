@@ -8,8 +8,6 @@ field. The *remedy* is the operator's correction: a rollback for `hp`, or a repa
 `called` and `returned` are times, and `space` lists both rooms of a trade.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter, defaultdict
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The rules of the game, as deterministic functions. The clients play by them, and replay.py replays them."""
 
-from __future__ import annotations
-
 import hashlib
 import random
 from typing import Any, Final, Literal

@@ -1,7 +1,5 @@
 """Freezes processes, or limits their CPU time or memory, with control groups. Supports v1, v2 and hybrid systems."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import time

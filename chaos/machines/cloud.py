@@ -1,7 +1,5 @@
 """Machines as in a cloud: with host names whose lookups are slow, a memory limit, and a further host for a client."""
 
-from __future__ import annotations
-
 import itertools
 import os
 from collections.abc import Collection, Mapping, Sequence

@@ -5,8 +5,6 @@ lost, including renames whose directory was not synced. This does not reproduce 
 volatile cache (blocks that were written but not flushed).
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import shutil

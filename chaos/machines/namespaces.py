@@ -5,8 +5,6 @@ A user namespace has no loop devices and usually no TAP devices, so disk faults 
 Network links can still be cut.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -9,8 +9,6 @@ Traffic normally crosses the bridge. Only directed links with traffic shaping ar
 Device names therefore need not be unique, and the kernel removes the devices when the last process exits.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Iterable, Sequence

@@ -10,8 +10,6 @@ The methods block, so the drill calls them in threads. After a power cut or a re
 A *shim* is a preloaded library that injects sync and clock faults (shim.py).
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Collection, Mapping, Sequence

@@ -9,8 +9,6 @@ The shim intercepts calls to libc, including the syncs of LMDB, and affects only
 the monotonic clock unchanged, because elections and timeouts must not be affected by a wrong wall clock.
 """
 
-from __future__ import annotations
-
 import errno
 import mmap
 import shutil

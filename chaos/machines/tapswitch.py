@@ -10,8 +10,6 @@ completely. The random numbers are seeded, but a run is not reproducible, becaus
 replaces netem, which many kernels lack.
 """
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 import json

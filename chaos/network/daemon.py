@@ -3,8 +3,6 @@
 python -m lastgood_server.chaos.network.daemon DIR/proxies
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

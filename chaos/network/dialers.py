@@ -1,7 +1,5 @@
 """Finds the node that has opened a loopback connection, using the `/proc` file system of Linux."""
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path

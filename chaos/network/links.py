@@ -4,8 +4,6 @@ There are two implementations. `proxied.py` uses TCP proxies and needs no privil
 network namespaces, and can also drop, duplicate and reorder packets. Neither affects the connections of clients.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import subprocess

@@ -9,8 +9,6 @@ Clients are never cut off, because they use the nodes' own HTTP ports or `Shared
 A *flow* is all traffic from one node to another for one listener (Raft, bulk or HTTP).
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterable, Sequence
 from pathlib import Path

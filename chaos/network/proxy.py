@@ -12,8 +12,6 @@ deliver them after retransmission. While either direction is cut, new connection
 could complete. A proxy cannot reproduce packet loss, reordering or the back-off of retransmission timers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import socket

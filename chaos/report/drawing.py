@@ -4,8 +4,6 @@ All lanes share the time axis. Bars and lines have titles, which a browser shows
 A *window* is one round of faults, recovery and checks.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Sequence
 from html import escape

@@ -1,7 +1,5 @@
 """Renders a run as a self-contained HTML page without scripts: its verdict, checks, timeline and operations."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from html import escape
 from typing import Any, Final

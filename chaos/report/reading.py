@@ -1,7 +1,5 @@
 """Reads the results of a run: `run.json`, `timeline.jsonl` and `history.jsonl`. format.md describes them."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Fault scenarios, by the name that `lastgood chaos run` takes."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from lastgood_server.chaos.scenarios import cloud, machines, nemesis, proxies, transfer

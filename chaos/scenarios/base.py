@@ -1,7 +1,5 @@
 """Definition of a fault scenario: a coroutine that injects faults through a `FaultDrill` until its time is over."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any

@@ -1,7 +1,5 @@
 """The `cloud` scenario: the short game day on machines that are healthy, but slow and far apart."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Scenarios that repeat a single fault on emulated machines, and wait for recovery each time. Most need root."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable

@@ -4,8 +4,6 @@ It runs in *windows* of about ten seconds. In each window, the faults start one 
 the cluster has recovered, the clients pause, every node is read, and the history of that window is checked.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter

@@ -1,7 +1,5 @@
 """Scenarios that need no privileges, because they only signal processes and control TCP proxies."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 from typing import Final

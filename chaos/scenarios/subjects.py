@@ -3,8 +3,6 @@
 `Scenario.description` is a released part of the JSON and piped output, so it keeps its shorter wording.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 SUMMARIES_BY_SUBJECT: Final[dict[str, dict[str, str]]] = {

@@ -6,8 +6,6 @@ prints the measurements.
 A *cut* is a temporary network partition, and `follower.victim` is the ID of the receiving node.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass

@@ -7,8 +7,6 @@ command reports it and exits with status 5. Firewall rules in the DOCKER-USER ch
 direction, and count the bytes that they carry.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

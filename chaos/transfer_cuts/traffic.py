@@ -4,8 +4,6 @@ Both sides of the comparison are measured outside the nodes, because a receiver 
 the size of its transfer and the bytes that it received twice.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

@@ -12,8 +12,6 @@ immediately.
 An `Op` with an unknown outcome has `outcome == "info"`, as in Jepsen.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal, Protocol

@@ -1,7 +1,5 @@
 """The result type that all checks of a fault run share."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

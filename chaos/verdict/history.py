@@ -4,8 +4,6 @@ All times come from one monotonic clock of one process. The outcome is `ok`, `fa
 (unknown). After an `info` the process id is never used again, because its operation may take effect at any later time.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 from collections.abc import Iterable

@@ -8,8 +8,6 @@ the previous one ended. Only operations with an unknown outcome are *carried* in
 undo log shows that they took effect. The cost of the search therefore depends on the length of a piece, not of the run.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter, defaultdict

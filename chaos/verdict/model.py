@@ -9,8 +9,6 @@ consists of three small integers and is cheap to hash.
 history.py describes the kinds of operations and their outcomes: `ok`, `fail` (refused) and `info` (unknown).
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterable, Mapping
 from dataclasses import replace
 from typing import Any, NamedTuple

@@ -3,8 +3,6 @@
 The evidence comes from the logs of the nodes, because their metrics start at zero after each restart.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

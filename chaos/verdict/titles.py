@@ -1,7 +1,5 @@
 """Titles of checks and notes. Their released names remain in `--json` and `run.json`, where scripts select by them."""
 
-from __future__ import annotations
-
 from typing import Final
 
 _TITLES: Final = {

@@ -5,8 +5,6 @@ node. It forbids inline scripts and styles, and the conversion of strings to mar
 user data cannot inject code.
 """
 
-from __future__ import annotations
-
 import hashlib
 from functools import cache
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Validates the target and headers of an HTTP request before it is routed."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """Renews the write leases of a client whose own renewals are queued behind an upload, such as its commit."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from functools import partial

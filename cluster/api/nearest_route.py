@@ -3,8 +3,6 @@
 Paths are compared as sets of words, because guesses such as `/v1/states/cave` have the right words in the wrong order.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from difflib import get_close_matches
 from typing import Final, NamedTuple

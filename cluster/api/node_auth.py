@@ -8,8 +8,6 @@ Certificates alone would not be sufficient, because tokens without TLS are suppo
 terminated in front of the HTTP listener.
 """
 
-from __future__ import annotations
-
 import hmac
 
 from lastgood_server.cluster.security.tokens import NODE_AUTH_SCHEME, membership_proof

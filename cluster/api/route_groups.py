@@ -3,8 +3,6 @@
 The OpenAPI document uses the order and the summaries. Tags would rename the modules and classes of generated clients.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from lastgood.api import OPERATIONS

@@ -1,7 +1,5 @@
 """Maps the method and path of an HTTP request to an operation and its path arguments."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 from urllib.parse import unquote

@@ -1,7 +1,5 @@
 """Starts the HTTP listener of a node, and shuts it down gracefully."""
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any

@@ -4,11 +4,9 @@ The receiving node translates them, so that handlers see one spelling and a lead
 forwarded request. The SDK does the same for its own requests.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterator
 from functools import cache
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import msgspec
 from msgspec import UNSET
@@ -21,7 +19,7 @@ from lastgood.names import to_json_pointer
 from lastgood_server.cluster.answer import Answer, ProblemError, problem
 from lastgood_server.cluster.security.rights import flatten_annotation
 
-KnowsLabel: TypeAlias = Callable[[str, str, Consistency], Awaitable[bool]]  # takes a space and a `@label`
+type KnowsLabel = Callable[[str, str, Consistency], Awaitable[bool]]  # takes a space and a `@label`
 
 _SNAPSHOT_TYPES: Final = (requests.SnapshotRef, requests.SnapshotOrLive, requests.SnapshotOrLatest)
 _TIME_FIELDS: Final = ("since", "until")  # declared as moments, but they accept only times

@@ -1,7 +1,5 @@
 """Sends the server-sent events of `GET /v1/events`. Each `data:` line contains one JSON object."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from typing import Final

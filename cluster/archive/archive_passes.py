@@ -3,8 +3,6 @@
 node/archive/__init__.py defines the terms of the archive, such as run, tier, thinning, sample and anchor.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final

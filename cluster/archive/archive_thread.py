@@ -3,11 +3,9 @@
 The *recorder* archives every change (recorder.py), and the *sampler* archives large states (sampler.py).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from lastgood_server.cluster.threads import Post, Threads, drain_slices, in_thread
 from lastgood_server.node.machine import StateMachine
@@ -20,8 +18,6 @@ SHORT_PAUSE_FACTOR: Final = 3  # for work that would otherwise fall behind
 PAUSE_S_MAX: Final = 1.0
 SLICE_S: Final = 0.01  # the CPU time that a long scan may use between pauses
 ERROR_CHARS_MAX: Final = 200
-
-T = TypeVar("T")
 
 
 def log_time_ms(machine: StateMachine) -> int:
@@ -57,10 +53,10 @@ class ArchiveThread:
         self._cpu_time_s = cpu_time_s
         self._pool = threads.pool(1, name="archive")
 
-    async def do(self, work: Callable[[], T]) -> T:
+    async def do[T](self, work: Callable[[], T]) -> T:
         return await in_thread(self._pool.submit, self._call_on_loop, work)
 
-    async def run_throttled(self, work: Callable[[], T], pause_factor: int = SHORT_PAUSE_FACTOR) -> T:
+    async def run_throttled[T](self, work: Callable[[], T], pause_factor: int = SHORT_PAUSE_FACTOR) -> T:
         """Runs background work on the thread, and then pauses for `pause_factor` times its CPU time."""
 
         def run_timed() -> tuple[T, float]:

@@ -8,8 +8,6 @@ retains more detail is preferred.
 A *step* is a delta that turns one version into an older one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import pairwise, takewhile
 from typing import NamedTuple

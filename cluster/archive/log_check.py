@@ -8,8 +8,6 @@ entry at startup, the archive stays closed. This is no proof yet, because the ot
 node has caught up, it has applied everything that was committed before it started, and its state decides.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import partial
 

@@ -8,11 +8,9 @@ a new delta, a *bridge*.
 A gap is removed from the list only once the members' responses are conclusive: see `GapOffers`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from lastgood_server.cluster.archive import messages
 from lastgood_server.cluster.archive.sweep import THROTTLE_RATIO, Sweep, SweepInterrupted
@@ -27,8 +25,6 @@ from lastgood_server.node.archive.sampling import SamplesDatabase
 from lastgood_server.node.pages.digest import LEAF_PAGES, page_digest
 
 GAP_TOLERANCE_MS: Final = MINUTE_MS  # a distance between samples may exceed their tier's interval by this much
-
-T = TypeVar("T")
 
 
 class GapOffers(NamedTuple):
@@ -89,14 +85,14 @@ class SampleSweep:
             self._sweep.raise_if_interrupted()
             await self._sweep.run_on_changes(partial(_remove_gaps, gaps=settled_gaps))
 
-    async def _run_on_samples(self, gap: Gap, work: Callable[[SamplesDatabase], T]) -> T | None:
+    async def _run_on_samples[T](self, gap: Gap, work: Callable[[SamplesDatabase], T]) -> T | None:
         """Runs throttled work on the archive's thread. Returns None if the file of samples is unavailable."""
         task = partial(self._archivist.archive.run_on_samples, gap.uid, work, None)
         outcome: T | None = await self._archivist.thread.run_throttled(task, THROTTLE_RATIO)
         self._sweep.raise_if_interrupted()
         return outcome
 
-    async def _write_samples(self, gap: Gap, work: Callable[[SamplesDatabase], T]) -> T | None:
+    async def _write_samples[T](self, gap: Gap, work: Callable[[SamplesDatabase], T]) -> T | None:
         with self._sweep.peers.storing_copy([gap.uid]):
             return await self._run_on_samples(gap, work)
 

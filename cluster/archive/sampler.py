@@ -14,8 +14,6 @@ Invariants:
   that it no longer depends on the current state.
 """
 
-from __future__ import annotations
-
 import asyncio
 from array import array
 from collections import OrderedDict
@@ -23,7 +21,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import islice
 from math import ceil
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from msgspec import UNSET
 
@@ -65,8 +63,6 @@ BACKLOG_SPACES: Final = 128  # a larger pass is throttled less, because the undo
 MERGE_TICKS: Final = 16  # each tick does 1/16 of the due merges, so that it does not miss the next second
 SPACES_PER_RESCAN_QUERY: Final = 1_024
 ANCHORS_PER_PASS: Final = 64  # for chains that an older release has left without an anchor
-
-T = TypeVar("T")
 
 
 def lvc_in_undo_window(window: UndoWindow, lvc: int) -> int:
@@ -202,7 +198,7 @@ class Sampler:
         await self._thread.wait_until_readable()
         self._reset_if_replaced()
 
-    async def _run_on_samples(self, work: Callable[[SamplesDatabase], T], *, default: Any = None) -> T:
+    async def _run_on_samples[T](self, work: Callable[[SamplesDatabase], T], *, default: Any = None) -> T:
         """Runs throttled work on the archive's thread. Returns `default` if the archive is unavailable."""
         return await self._thread.run_throttled(partial(self._archive.samples.do, work, default), self._pause_factor)
 

@@ -4,8 +4,6 @@ messages.py describes each query. node/archive/__init__.py defines the terms of 
 thinning, sample and anchor.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Protocol
 

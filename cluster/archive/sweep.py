@@ -9,15 +9,13 @@ A *gap* is a range of versions that this node's archive lacks. A *run* is a sequ
 *Thinned* history has been reduced to a coarser resolution.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import AbstractContextManager
 from functools import partial
 from itertools import product
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 from lastgood_server.cluster.archive import messages
 from lastgood_server.cluster.archive.archivist import Archivist
@@ -35,8 +33,6 @@ log = get_log("cluster.history")
 GAPS_PER_REQUEST: Final = 512
 THROTTLE_RATIO: Final = 1  # after each piece of work, the archive's thread pauses for this multiple of its duration
 THINNING_POLL_S: Final = 0.2  # polling interval while an oversized archive is being thinned
-
-T = TypeVar("T")
 
 
 class HistorySources(Protocol):
@@ -125,7 +121,7 @@ class Sweep:
         self._failed_peers.add(peer)
         self.waiting_for.add(peer)
 
-    async def run_on_changes(self, work: Callable[[ChangesDatabase], T], default: Any = None) -> T:
+    async def run_on_changes[T](self, work: Callable[[ChangesDatabase], T], default: Any = None) -> T:
         """Runs throttled work on the archive's thread. Returns `default` if the file of changes is unavailable."""
         return await self.archivist.thread.run_throttled(
             partial(self.archivist.archive.changes.do, work, default), THROTTLE_RATIO

@@ -4,8 +4,6 @@ A leader admits an entry according to its own disk. A follower that has no space
 entry either, not even a delete. The same holds for a follower whose snapshot transfer is stuck.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 

@@ -3,8 +3,6 @@
 It refers to none of them. Each component receives the others that it uses as arguments.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 from lastgood_server.cluster.consensus.engine import Engine

@@ -10,8 +10,6 @@ appends and commits bypass it (see `ConsensusCore._try_fast_append` and `Engine.
 - Commands are never forwarded to the leader.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from enum import StrEnum
 from typing import Any, Final, NamedTuple

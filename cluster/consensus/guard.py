@@ -7,8 +7,6 @@ version and hash must be exactly those that it was tested with.
 PySyncObj is called the *engine*, and the *adapter* is engine.py. This module is unrelated to the guards of the SDK.
 """
 
-from __future__ import annotations
-
 import hashlib
 import importlib.metadata
 import importlib.util

@@ -11,8 +11,6 @@ PySyncObj learns of a snapshot only after it is verified, durable and installed.
 lagging follower (see defects S1, S3, S15 and S17 in docs/internals/raft.md).
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import astuple

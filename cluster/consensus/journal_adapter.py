@@ -9,8 +9,6 @@ Invariants:
 - Only the installation of a snapshot may clear the log.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from pysyncobj.journal import Journal

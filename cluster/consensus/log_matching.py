@@ -5,11 +5,9 @@ truncates after `prevLogIdx` even if the entries match (S2), adopts the commit i
 responds to a mismatch with a hint that may never converge (S14, S16).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any, TypeAlias
+from typing import Any
 
 from lastgood_server.cluster.consensus.journal_adapter import JournalAdapter
 
@@ -40,7 +38,7 @@ class CommitConflict:
     index: int
 
 
-Decision: TypeAlias = AcceptAppend | RejectAppend | CommitConflict
+type Decision = AcceptAppend | RejectAppend | CommitConflict
 
 
 def decide(log: JournalAdapter, prev_index: int, prev_term: int, entries: Sequence[Any]) -> Decision:

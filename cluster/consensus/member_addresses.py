@@ -3,8 +3,6 @@
 Those of added or updated members come from the log. All others come from this node's configuration file.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 from lastgood_server.cluster.config import NodeConfig, Peer

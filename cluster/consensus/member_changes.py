@@ -8,8 +8,6 @@ A new member passes through three states, each of which is a configuration in th
 A change is appended only after both the previous change and an entry of the current term have been committed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -17,8 +17,6 @@ Invariants:
 A peer reports its incarnation and its configuration in its *hello*, the first frame of each connection.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

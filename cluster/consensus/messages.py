@@ -8,7 +8,7 @@ An *incarnation* is the ID of a node's data directory (see membership.py).
 """
 
 from collections.abc import Sequence
-from typing import Any, Literal, NotRequired, TypeAlias, TypedDict
+from typing import Any, Literal, NotRequired, TypedDict
 
 from lastgood_server.cluster.consensus.seams import FollowerStatus
 
@@ -160,10 +160,10 @@ class AuditDigest(TypedDict):
     digest: bytes
 
 
-LeaderRequest: TypeAlias = AppendEntries | InstallSnapshot | Heartbeat
+type LeaderRequest = AppendEntries | InstallSnapshot | Heartbeat
 # These pass through a peer's outbox, where they may wait for a sync. All others are sent immediately.
-OrderedMessage: TypeAlias = LeaderRequest | AppendResponse | RequestVote | Vote | TimeoutNow
-RaftMessage: TypeAlias = (
+type OrderedMessage = LeaderRequest | AppendResponse | RequestVote | Vote | TimeoutNow
+type RaftMessage = (
     OrderedMessage
     | PreVoteRequest
     | PreVoteResponse
@@ -176,4 +176,4 @@ RaftMessage: TypeAlias = (
     | AuditDigest
 )
 # A dictionary that PySyncObj has built. It still lacks the fields that lastgood adds, such as `seq` and `inc`.
-EngineMessage: TypeAlias = Any
+type EngineMessage = Any

@@ -1,7 +1,5 @@
 """The state that a node keeps for each other member: its connection, and the progress of replication to it."""
 
-from __future__ import annotations
-
 import zlib
 from collections import deque
 from typing import Final

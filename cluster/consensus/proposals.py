@@ -4,8 +4,6 @@ A command is first *queued*, and then *pending* from when it is appended to the 
 callback is called exactly once, even if leadership is lost.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from typing import Any

@@ -13,8 +13,6 @@ The message that reports a promise is called a *witness*. A promise binds only t
 made it. Setting `Membership.rewound` to an explanation is what stops this node from voting and acknowledging.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from lastgood_server.cluster.consensus.core_state import CoreState

@@ -6,8 +6,6 @@ number (LSN) that it had when the message was queued. Later messages wait behind
 messages.py describes the keys of the messages.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final

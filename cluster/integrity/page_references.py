@@ -4,8 +4,6 @@ A *slot* is the place of one page in a heap file. There is no index from slots t
 *leaves* (blocks of 256 entries) of the page tables.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 

@@ -8,8 +8,6 @@ peer has is logged and retried indefinitely, because a peer that is offline may 
 A *slot* is the place of one page in a heap file. `Heap.rotten` is the set of slots that are known to be corrupt.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field

@@ -3,8 +3,6 @@
 They block, so they must run on a worker thread.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import numpy as np

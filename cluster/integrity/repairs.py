@@ -4,12 +4,10 @@ Damage that cannot be repaired in place is escalated: the node first gives up an
 whole state with a peer's. At most one leadership transfer, one probe of the peers and one verification run at a time.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from lastgood.api.cluster import StorageReport
 from lastgood_server.cluster.config import NodeConfig
@@ -32,7 +30,6 @@ from lastgood_server.node.pages.damage import LocalCorruption
 from lastgood_server.wal.checks import Corrupt
 
 log = get_log("cluster.repair")
-T = TypeVar("T")
 REPAIR_WAIT_S: Final = 10.0  # how long a verification waits for the repair of the corrupt pages that it has found
 POLL_INTERVAL_S: Final = 0.05
 
@@ -160,13 +157,13 @@ class NodeRepairs:
             self._handover_task = self._start_task(self._replica.move_leadership(answered=answered))
         return self._replica.role == "leader"
 
-    def _start_task(self, job: Coroutine[None, None, T]) -> asyncio.Task[T]:
+    def _start_task[T](self, job: Coroutine[None, None, T]) -> asyncio.Task[T]:
         """Starts a task whose failure stops the node, because the repair would otherwise silently never happen."""
         task = asyncio.get_running_loop().create_task(job)
         task.add_done_callback(self._on_task_done)
         return task
 
-    def _on_task_done(self, task: asyncio.Task[T]) -> None:
+    def _on_task_done[T](self, task: asyncio.Task[T]) -> None:
         error = None if task.cancelled() else task.exception()
         if error is not None:
             self._on_fatal(error)

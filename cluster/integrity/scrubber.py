@@ -5,8 +5,6 @@ sleeps as the rate limit requires. Only one pass runs at a time. A requested pas
 continues at full speed.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

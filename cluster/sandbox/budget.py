@@ -10,8 +10,6 @@ group cannot swap: the kernel would then stall the whole node.
 Without a limit, there are no grants and no task waits.
 """
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import time

@@ -4,8 +4,6 @@ Jobs and steps are described in tasks.py, and groups in judges.py. A *waypoint* 
 the search continues. The *trail* is a shortened list of steps that leads through only the waypoints.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from time import perf_counter
 

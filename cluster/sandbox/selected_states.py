@@ -1,7 +1,5 @@
 """Decodes only the selected fields of each version in the log of a state. It runs in a sandbox process."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import suppress
 from functools import cached_property, lru_cache
@@ -82,7 +80,7 @@ class SelectedState:
         try:  # the order of keys or the spelling of numbers may be the only difference
             has_same_values = self._whole == other._whole and is_same(self._whole, other._whole)
             return not has_same_values and self._whole_json != other._whole_json
-        except (MementoError, ValueError, RecursionError):
+        except MementoError, ValueError, RecursionError:
             return True
 
     @cached_property

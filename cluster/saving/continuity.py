@@ -8,8 +8,6 @@ The log clock covers about three days of continuous writes. After a longer pause
 That notices a lost write unless its space or key has been written again since.
 """
 
-from __future__ import annotations
-
 from enum import Enum, auto
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Creates, opens and verifies the directory of a save."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from contextlib import suppress
@@ -64,7 +62,7 @@ def open_save(config: NodeConfig, system: System, directory: str, pool: Pool, po
             undo_bytes_total=UNDO_BYTES,
         )
         _, storage = open_node(storage_config, system, pool, post)
-    except (Corrupt, FolderDamaged):
+    except Corrupt, FolderDamaged:
         raise corrupt_save(directory, "its files cannot be opened") from None
     if storage.damage is not None:
         storage.close()

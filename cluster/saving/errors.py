@@ -1,7 +1,5 @@
 """The errors with which a save ends. Their messages are for the user."""
 
-from __future__ import annotations
-
 
 class SaveFailed(Exception):
     """The save cannot be completed. Everything that it has received so far is kept."""

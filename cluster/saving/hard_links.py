@@ -1,7 +1,5 @@
 """Gives a cluster save its own copy of each file that it shares with another directory, as after `cp -al`."""
 
-from __future__ import annotations
-
 import shutil
 from contextlib import closing
 from pathlib import Path

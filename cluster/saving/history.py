@@ -5,12 +5,10 @@ anchor (node/archive/store.py). A save misses changes before every run, so ancho
 chain without one would have to be fetched again. It therefore joins each new chain to the previous one.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from lastgood.answers import HistoryStatus
 from lastgood_server.cluster.archive.filling import GapFiller
@@ -29,8 +27,6 @@ from lastgood_server.node.archive.sampling import DiskBudget, SamplesDatabase
 from lastgood_server.node.archive.store import ChainHead
 
 POLL_INTERVAL_S: Final = 0.05
-
-T = TypeVar("T")
 
 
 class HistoryCopy:
@@ -137,12 +133,12 @@ class HistoryCopy:
         if error := next(iter(errors), self._archivist.work_error):
             raise SaveFailed(f"the history cannot be stored: {error}")
 
-    async def _on_samples(self, work: Callable[[SamplesDatabase], T]) -> T:
+    async def _on_samples[T](self, work: Callable[[SamplesDatabase], T]) -> T:
         outcome: T = await self._archivist.thread.do(partial(self._archive.samples.do, work, None))
         self._raise_if_failed()
         return outcome
 
-    async def _on_changes(self, work: Callable[[ChangesDatabase], T]) -> T:
+    async def _on_changes[T](self, work: Callable[[ChangesDatabase], T]) -> T:
         outcome: T = await self._archivist.thread.do(partial(self._archive.changes.do, work, None))
         self._raise_if_failed()
         return outcome

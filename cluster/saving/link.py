@@ -1,7 +1,5 @@
 """A blocking connection over which a save sends queries to the bulk port of one member."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Final
 
@@ -66,7 +64,7 @@ class QueryLink:
                 response += part
                 if len(response) == total_bytes:
                     return response
-        except (Refused, InvalidTransferData, OSError):
+        except Refused, InvalidTransferData, OSError:
             self.close()
             raise
 

@@ -1,7 +1,5 @@
 """A save's view of the cluster: which members respond, and queries to them. Runs on the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from contextlib import AbstractContextManager, nullcontext
@@ -83,7 +81,7 @@ class SourceMembers:
         query = ReportCompletion()
         try:
             return bool(history.decode(query, await self._request(member, query)))
-        except (Refused, InvalidTransferData, OSError):
+        except Refused, InvalidTransferData, OSError:
             return False
 
     def describe_problems(self) -> str:
@@ -139,7 +137,7 @@ class SourceMembers:
             return None
         try:
             body = await self._request(peer, query)
-        except (Refused, InvalidTransferData, OSError):
+        except Refused, InvalidTransferData, OSError:
             return None
         self.copied_bytes += len(body)
         return history.decode(query, body)

@@ -4,9 +4,7 @@ They are the history queries of cluster/archive/messages.py, `GetSource` and `Re
 encoding.
 """
 
-from __future__ import annotations
-
-from typing import Final, TypeAlias
+from typing import Final
 
 import msgspec
 
@@ -44,7 +42,7 @@ class ReportCompletion(history.BaseQuery):
     response = bool
 
 
-SaveQuery: TypeAlias = GetSource | ReportCompletion | history.Query
+SaveQuery = GetSource | ReportCompletion | history.Query
 
 _DECODER: Final = msgspec.msgpack.Decoder(SaveQuery)
 

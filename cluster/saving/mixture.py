@@ -4,8 +4,6 @@ Such a copy results if a run overlaps an upload. A cluster restored with that ar
 never made. The opposite order is harmless: it is what an interrupted run leaves, and the missing history is reported.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import suppress
 from pathlib import Path

@@ -4,8 +4,6 @@ Each step leaves a valid data directory and keeps what it has received, so the n
 state is replaced atomically. Until the history has caught up, the archive lists the changes in between as gaps.
 """
 
-from __future__ import annotations
-
 import asyncio
 import posixpath
 from collections.abc import Callable, Coroutine

@@ -1,7 +1,5 @@
 """Responds to the queries that a save sends to this node's bulk port."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Creates the archivist of a directory on which no node is running: a save, or the target of a restore."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final, NamedTuple
 

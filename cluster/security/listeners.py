@@ -4,8 +4,6 @@ The rest of the node learns of a connection only after its handshake. Without th
 connections until the node had no descriptors left for its files and exited.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

@@ -5,8 +5,6 @@ A certificate identifies a node rather than a host, because nodes can move. The 
 new files, and open connections are unaffected.
 """
 
-from __future__ import annotations
-
 import math
 import ssl
 from collections.abc import Callable, Mapping
@@ -130,7 +128,7 @@ def _reporting_ssl_object(on_failure: Callable[[ssl.SSLError], None]) -> type[ss
         def do_handshake(self) -> None:
             try:
                 super().do_handshake()
-            except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
+            except ssl.SSLWantReadError, ssl.SSLWantWriteError:
                 raise
             except ssl.SSLError as error:
                 on_failure(error)

@@ -11,8 +11,6 @@ The state is a context variable. The service starts each request in an empty con
 creates inherit it. It must not be used in callbacks, which may run in the context of another request.
 """
 
-from __future__ import annotations
-
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from enum import Enum, auto

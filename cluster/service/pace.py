@@ -5,8 +5,6 @@ connections have sent, and delay the Raft heartbeats. The followers would then r
 would not help.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator, Callable

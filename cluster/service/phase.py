@@ -1,7 +1,5 @@
 """The life cycle of a node, from startup to shutdown."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

@@ -1,7 +1,5 @@
 """The interfaces through which the service reports corrupt data to cluster/integrity and waits for its repair."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Protocol
 

@@ -4,8 +4,6 @@ Requests share connections, and wait together in queues of callbacks. A second r
 request, and an exception could abandon the rest of a queue. The test suite fails if either is logged.
 """
 
-from __future__ import annotations
-
 import traceback
 from collections.abc import Callable
 from typing import Final, TypeVarTuple
@@ -43,7 +41,7 @@ def reply_once(op: str, reply: Reply) -> Reply:
     return reply_if_first
 
 
-def call_isolated(callback: Callable[[*Arguments], object], *arguments: *Arguments) -> None:
+def call_isolated[*Arguments](callback: Callable[[*Arguments], object], *arguments: *Arguments) -> None:
     """Calls one callback of a queue. If it raises, the error is logged, so that the caller continues with the next."""
     try:
         callback(*arguments)

@@ -8,8 +8,6 @@ process. However, closing *any* descriptor of the file also releases it. The pro
 never open `LOCK_NAME` again, and remembers its own locks in `_locked_directories` instead.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

@@ -5,8 +5,6 @@ therefore writes the file `halted` to its data directory, and refuses to start w
 an entry that cannot be applied, it does start, but applies nothing from that entry on (cluster/service/peers/skips.py).
 """
 
-from __future__ import annotations
-
 import re
 import threading
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Detects a sync that does not return. The latency metrics cannot show one, because they count only completed syncs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The file in which a node records the last cluster save. This module owns its format (format.md, "Small files")."""
 
-from __future__ import annotations
-
 import posixpath
 from contextlib import suppress
 from typing import Final, Literal

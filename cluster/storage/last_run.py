@@ -1,7 +1,5 @@
 """Records whether a node shut down cleanly, so that its next start can log this."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Final
 

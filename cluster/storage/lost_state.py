@@ -8,8 +8,6 @@
 Whether the state is currently invalid is tracked only by consensus, in `Replica.state_invalid`.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from typing import Final
@@ -123,7 +121,7 @@ def invalid_reason(disk: Disk, directory: str) -> str | None:
     file = disk.open(path)
     try:
         return str(msgspec.json.decode(file.pread(file.size(), 0), type=dict[str, str])["reason"])
-    except (msgspec.MsgspecError, KeyError):
+    except msgspec.MsgspecError, KeyError:
         return "it was marked as void"
     finally:
         file.close()

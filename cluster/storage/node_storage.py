@@ -3,8 +3,6 @@
 A corrupt state is set aside at startup. The node then replays its journal, or fetches another node's state.
 """
 
-from __future__ import annotations
-
 import posixpath
 import struct
 from collections.abc import Callable

@@ -4,8 +4,6 @@ The marker is written before any other file of a save and is never removed, so n
 incomplete one.
 """
 
-from __future__ import annotations
-
 import posixpath
 from typing import Final, Literal
 

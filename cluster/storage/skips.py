@@ -4,8 +4,6 @@ The file `halted` names such an entry, and each file `skip-N` tells the node to 
 format (docs/internals/format.md, "Small files in the data directory").
 """
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from typing import Final, NamedTuple

@@ -5,8 +5,6 @@ No peer can restore these, so a node without them must not continue under its id
 the log, and can be fetched from a peer (lost_state.py).
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from lastgood_server.cluster.storage.lost_state import NO_STATE_GUIDE

@@ -1,7 +1,5 @@
 """Writes log lines on a thread of their own, so that a stalled reader cannot block the node."""
 
-from __future__ import annotations
-
 import os
 import select
 import threading

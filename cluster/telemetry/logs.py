@@ -4,8 +4,6 @@ Call `configure` once at startup. A module creates its logger with `log = get_lo
 example, `log.info("transfer.resumed", peer=peer, done_bytes=n)`.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import os
@@ -79,7 +77,7 @@ def _buffer_for(stream: TextIO) -> LogBuffer | None:
     try:
         descriptor = stream.fileno()
         mode = os.fstat(descriptor).st_mode
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     return None if stat.S_ISREG(mode) else LogBuffer(descriptor)
 
@@ -93,7 +91,7 @@ def write_line(text: str) -> None:
     try:
         stream.write(f"{text}\n")
         stream.flush()
-    except (OSError, ValueError):  # a full log disk must not stop the node
+    except OSError, ValueError:  # a full log disk must not stop the node
         _sink.failed_lines += 1
 
 

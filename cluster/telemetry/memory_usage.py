@@ -1,7 +1,5 @@
 """Reads the memory usage of processes, and the limits and usage of this process's control groups (v1 and v2)."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
@@ -52,7 +50,7 @@ _V2: Final = _Interface(
 def _read_number(path: Path, default: int = UNLIMITED) -> int:
     try:
         return int(path.read_bytes())
-    except (OSError, ValueError):  # there is no such file, or it says `max`
+    except OSError, ValueError:  # there is no such file, or it says `max`
         return default
 
 
@@ -144,7 +142,7 @@ def free_swap_bytes(root: str = "/") -> int:
     try:
         meminfo_words = Path(root, "proc/meminfo").read_text(encoding="ascii").split()
         free_bytes = int(meminfo_words[meminfo_words.index("SwapFree:") + 1]) << 10
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return 0
     groups = control_groups(root)
     swappiness = _read_number(Path(root, "proc/sys/vm/swappiness"))

@@ -1,7 +1,5 @@
 """Logs what a slow start is waiting for. It needs a thread, because opening the data blocks the event loop."""
 
-from __future__ import annotations
-
 import threading
 import time
 from typing import Final

@@ -1,7 +1,5 @@
 """Measures how long the event loop is blocked. A blocked leader sends no heartbeats, which can cause an election."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 from typing import Final

@@ -7,8 +7,6 @@ know which requests are traced. When tracing is disabled, it costs one compariso
 A thread sends the spans to a collector as OTLP/JSON. The OpenTelemetry library would be about twenty times slower.
 """
 
-from __future__ import annotations
-
 import http.client
 import re
 import ssl

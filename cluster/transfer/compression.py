@@ -4,8 +4,6 @@ Decompression never produces more than the expected size. Both libraries release
 loop when they run on another thread.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import lz4.block

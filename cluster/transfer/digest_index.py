@@ -1,7 +1,5 @@
 """Searches arrays of page digests, so that a node can find a page regardless of the space that contains it."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import numpy as np

@@ -4,8 +4,6 @@ A protocol violation raises InvalidTransferData, which ends the connection. An *
 named for what has happened. `TransferClient.on` calls it under the client's lock.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 

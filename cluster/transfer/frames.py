@@ -7,8 +7,6 @@ already has.
 The package docstring defines leaves, chunks and packed spaces.
 """
 
-from __future__ import annotations
-
 import enum
 import zlib
 from struct import Struct as Layout

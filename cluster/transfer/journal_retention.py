@@ -6,8 +6,6 @@ first while the transfer makes progress and then until the follower has received
 stalls or the leader runs short of disk space.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable
 from typing import Final, NamedTuple
 

@@ -8,8 +8,6 @@ An entry is sent if its page is present, or if it has a version or a mark. A rol
 page. A receiver that has an older version of a leaf requests only the newer entries, and adds them with `merge`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import lru_cache
 from struct import Struct as Layout

@@ -1,7 +1,5 @@
 """Lets the threads of a snapshot transfer run functions on the event loop, which owns the state machine."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any, Final

@@ -8,8 +8,6 @@ A *leaf* is a block of 256 entries of a page table (leaf_entries.py). A *chunk* 
 the undo records.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from struct import Struct as Layout
 from typing import Final

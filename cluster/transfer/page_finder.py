@@ -5,8 +5,6 @@ It searches the heap by digest, and then the state and its history by version.
 Every returned page matches the requested digest, so its origin does not matter. It may even come from freed heap space.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

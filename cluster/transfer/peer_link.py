@@ -4,8 +4,6 @@ A connection advances through the states of `PeerState`, and returns to DOWN whe
 determines the compression, the size of requests and the *window*, which limits the data in flight.
 """
 
-from __future__ import annotations
-
 import enum
 from typing import TYPE_CHECKING, Final
 

@@ -12,8 +12,6 @@ receiver reports that it cannot continue, if the transfer makes no progress, or 
 This costs little, because the receiver keeps its data and requests a newer state.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from math import inf

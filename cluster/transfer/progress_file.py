@@ -13,8 +13,6 @@ The random *salt* enters each frame's checksum, so that the remains of an older 
 package docstring defines leaves, chunks and slots.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Iterable
 from struct import Struct as Layout

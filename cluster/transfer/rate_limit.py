@@ -4,8 +4,6 @@ It is a token bucket that saves up no credit. A caller waits until `wait_s` is 0
 incurs at most one request of debt.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from lastgood_server.cluster.threads import REAL_THREADS, Threads

@@ -1,7 +1,5 @@
 """Measures the rate at which a byte count grows, over a sliding window."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from typing import Final

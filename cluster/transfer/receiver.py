@@ -15,13 +15,11 @@ that and otherwise with its own. A different manifest starts a new *round* at `P
 The *manifest* lists the checkpoint's leaves (blocks of page tables) and chunks (metadata and undo records) by digest.
 """
 
-from __future__ import annotations
-
 import enum
 from collections import deque
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import TYPE_CHECKING, Concatenate, Final, ParamSpec
+from typing import TYPE_CHECKING, Concatenate, Final
 
 import msgspec
 
@@ -75,7 +73,6 @@ class FetchRequest(msgspec.Struct, frozen=True):
         )
 
 
-P = ParamSpec("P")
 # The requests in flight must fit in the smallest socket buffers. Otherwise, each side could wait for the other to read.
 REQUESTS_MAX: Final = 64
 LOST_AFTER_MS: Final = 5_000  # how long to wait for unreachable members before a missing page counts as lost
@@ -125,7 +122,7 @@ class Receiver:
         self._next_manifest: Manifest | None = None  # waits until no request of the previous round is open
         self._now_ms = 0.0
 
-    def on(
+    def on[**P](
         self,
         event: Callable[Concatenate[Receiver, P], None],
         now_ms: float,
@@ -143,7 +140,7 @@ class Receiver:
         for effect in effects:
             effect()
 
-    def _queue_effect(self, effect: Callable[P, None], *args: P.args, **kwargs: P.kwargs) -> None:
+    def _queue_effect[**P](self, effect: Callable[P, None], *args: P.args, **kwargs: P.kwargs) -> None:
         """Schedules a call to the client for the end of the current event."""
         self._effects.append(partial(effect, *args, **kwargs))
 

@@ -6,8 +6,6 @@ sender changes to another checkpoint, a new round begins as soon as no request o
 The package docstring defines leaves, chunks and slots.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Container, Iterable, Mapping
 from operator import attrgetter

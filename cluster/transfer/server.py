@@ -5,8 +5,6 @@ hello, and is then served by a `ServingSession`. The numbers of handshakes and o
 limit, clients that are slow to identify themselves are disconnected, so that they cannot lock out the members.
 """
 
-from __future__ import annotations
-
 import socket
 import ssl
 from collections.abc import Callable

@@ -8,8 +8,6 @@ The receiver keeps all progress that is needed to resume, so another node can ta
 frames.py describes the frames, and the package docstring defines leaves, chunks and slots.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, cast

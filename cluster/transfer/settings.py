@@ -1,7 +1,5 @@
 """The settings and shared dependencies of incoming snapshot transfers."""
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Callable
 from typing import Final

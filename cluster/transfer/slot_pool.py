@@ -5,8 +5,6 @@ written to that slot, and *durable* once they are synced and recorded in the pro
 needed keeps its row, with NO_SLOT, so that the numbers of the other rows stay valid.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from functools import partial
 from threading import Lock

@@ -15,8 +15,6 @@ The package docstring defines leaves, chunks and slots. A page's *ordinal* is it
 invariants are those of docs/internals/architecture.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import pairwise
@@ -336,7 +334,7 @@ class TransferStore:
         self._free_outdated(wanted_digests, self._stale_bytes_max)
         try:
             return self._plan(wanted_digests)
-        except (HeapFull, CheckpointDiskFull):
+        except HeapFull, CheckpointDiskFull:
             if not self._free_outdated(wanted_digests, 0):
                 raise
             return self._plan(wanted_digests)

@@ -1,7 +1,5 @@
 """Describes a transfer in one line, for the log and for `lastgood transfers`. cluster/ui/transfers.js does the same."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from lastgood.answers import Transfer

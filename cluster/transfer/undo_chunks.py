@@ -10,12 +10,10 @@ A space's *undo window* is the range of its versions that have undo records. *Ro
 together (row_blocks.py). undo_reader.py defines blobs and pieces.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 import numpy as np
 
@@ -35,7 +33,6 @@ from lastgood_server.node.state.packed import Packed
 from lastgood_server.node.state.packed_batches import stored_images
 from lastgood_server.node.undo.record import decode_record
 
-T = TypeVar("T")
 RECORDS_PER_GROUP: Final = 64
 
 
@@ -198,7 +195,7 @@ def _piece_ranges_of(
     return ranges
 
 
-def _overlaps(items: Iterable[tuple[T, int]], start: int, nbytes: int) -> Iterator[tuple[T, int, int]]:
+def _overlaps[T](items: Iterable[tuple[T, int]], start: int, nbytes: int) -> Iterator[tuple[T, int, int]]:
     """Yields (item, offset, length) for each item that overlaps a byte range, if the items are laid end to end."""
     for item, size in items:
         if start < size and nbytes:

@@ -8,8 +8,6 @@ A *hole* is a piece that is no longer stored, because all its records were evict
 remaining records (node/undo/window.py), and its *uid* is its internal ID.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from typing import Final, NamedTuple

@@ -4,8 +4,6 @@ A lagging receiver often still has the pages that later became before-images, an
 of a chunk, its *literals*, are sent unchanged.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from struct import Struct as Layout
 from typing import Final

@@ -4,8 +4,6 @@ System calls are deliberately large. Without TLS, one call can move a whole fram
 process's event loop can keep sending heartbeats.
 """
 
-from __future__ import annotations
-
 import select
 import socket
 import ssl

@@ -1,7 +1,5 @@
 """Builds the manual's site in results/docs/site. `make docs` runs it in an environment that has the generator."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Derives the navigation of the site from the lists and tables of docs/README.md."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

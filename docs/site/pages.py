@@ -3,8 +3,6 @@
 The site also contains every file of the repository that its pages link to, so it needs no URL of the repository.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator

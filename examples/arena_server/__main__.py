@@ -3,8 +3,6 @@
 Usage: python -m examples.arena_server
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import resource

@@ -4,8 +4,6 @@
 memory region that is saved incrementally. The rest of this module handles HTTP and WebSocket connections.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import logging

@@ -4,8 +4,6 @@ Players walk around and steal gold from each other. The arena (`lastgood.Arena`)
 incrementally. It holds the entire state of the game.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import numpy as np

@@ -3,8 +3,6 @@
 The *route* (`lastgood.Route`) is a set of rules, stored in the cluster, that assigns each cart to one version.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 

@@ -4,8 +4,6 @@ Here, a *version* is a release of the shop's code. The *route* (`lastgood.Route`
 cluster, that assigns each cart to one version.
 """
 
-from __future__ import annotations
-
 import json
 
 from aiohttp import web

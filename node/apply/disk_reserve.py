@@ -9,8 +9,6 @@ A *slot* is the location of one page in a heap. A heap's `free_slots` are availa
 have carried.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from math import inf
 from typing import Final, NamedTuple

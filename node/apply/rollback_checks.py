@@ -4,10 +4,7 @@ An *adoption* (`AdoptOp`) replaces the content of a space with a snapshot of ano
 import or, as a `RecallOp`, a rollback to an archived state. `snapshot.facts` is the metadata of a snapshot.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
-from typing import TypeAlias
 
 from lastgood_server.node.log.commands import (
     UPDATE_TARGET_PREFIX,
@@ -32,7 +29,7 @@ from lastgood_server.node.writes.transact import (
     stale_epoch,
 )
 
-FindSpace: TypeAlias = Callable[[str], SpaceState | None]  # Apply and readers each have their own lookup by name.
+type FindSpace = Callable[[str], SpaceState | None]  # Apply and readers each have their own lookup by name.
 
 
 def _find_and_check_space(

@@ -4,8 +4,6 @@ Thousands may be due simultaneously, after a pause or because they were created 
 slices, between which the event loop may run other tasks. The deadlines of updates are handled by `Updater.expire`.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Iterator
 from typing import Final

@@ -7,8 +7,6 @@ A *run* holds consecutive changes of one space (run.py). `metadata` is a table w
 change (node/archive/records.py).
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import Final

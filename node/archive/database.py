@@ -1,7 +1,5 @@
 """The base class of the archive's two SQLite files, which survive power failures and shrink when rows are deleted."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager

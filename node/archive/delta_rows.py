@@ -4,8 +4,6 @@ The differences of one delta can take 80 MiB, so this module never holds them tw
 large rows as streams, and reads large differences only on request, because most lookups need only the headers.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from array import array
 from collections.abc import Iterable, Sequence

@@ -5,8 +5,6 @@ changes file stores when each program name was first seen (format.md, "archive")
 Members exchange these rows, because thinning may have removed the history that they came from.
 """
 
-from __future__ import annotations
-
 import re
 from bisect import bisect_left
 from collections.abc import Iterable

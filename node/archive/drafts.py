@@ -11,8 +11,6 @@ The tiers are consecutive numbers: FULL_BEFORE_IMAGES_TIER, CHANGE_TIER (before-
 and then the thinned tiers of minutes, hours and days.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from itertools import pairwise
@@ -137,7 +135,7 @@ def make_draft(
         )
         run.tier = FULL_BEFORE_IMAGES_TIER
         run.flags |= HAS_BEFORE_IMAGES
-        if all(map(int.__and__, change_flags, required_flags)):
+        if all(map(int.__and__, change_flags, required_flags, strict=False)):
             run.flags |= CAN_REBUILD_ALL_STATES
     else:
         for change_index in range(len(metadata)):

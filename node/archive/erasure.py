@@ -6,8 +6,6 @@ explains the chains, heads and anchors of the samples file.
 `exact_bytes_max` is the size up to which the changes file stores states. Only larger states need samples.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial

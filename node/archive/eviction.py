@@ -15,8 +15,6 @@ The changes around deploys are set aside instead of thinned (runs.py), and then 
 Once full, the archive counts as full until it has freed a margin of one *step*. The plan is renewed after every step.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 

@@ -8,13 +8,11 @@
 | any other, such as a lock or a full disk | the transaction is rolled back, and the file is opened again |
 """
 
-from __future__ import annotations
-
 import sqlite3
 import struct
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 import zstandard
 
@@ -32,12 +30,10 @@ CORRUPT_CODES: Final = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.S
 DECODING_ERRORS: Final = (zstandard.ZstdError, struct.error, UnicodeDecodeError, UnknownFormat)
 STORAGE_ERRORS: Final = (sqlite3.Error, OSError, MemoryError, *DECODING_ERRORS)
 
-T = TypeVar("T")
-D = TypeVar("D", bound=Database)
 Connect = Callable[[str], sqlite3.Connection]
 
 
-class ArchiveFile(Generic[D]):
+class ArchiveFile[D: Database]:
     """Opens one file of the archive, and runs tasks on it without letting their storage errors escape.
 
     `opened` is None while the file is closed, and is a new object each time the file is reopened. `on_damage` is called
@@ -95,7 +91,7 @@ class ArchiveFile(Generic[D]):
             except STORAGE_ERRORS as error:
                 self._handle_error(error)
 
-    def do(self, work: Callable[[D], T], default: Any) -> T:
+    def do[T](self, work: Callable[[D], T], default: Any) -> T:
         """Runs a task on the database. Returns `default` if the file is closed or fails. Raises MemoryError."""
         fallback: T = default
         try:

@@ -4,8 +4,6 @@ The list records the progress of fetching: it shrinks in the same transaction th
 depend on it to notice missing history; see `ChangesDatabase.missing_ranges`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from enum import IntEnum
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """Measures the rate at which new history fills the archive, and estimates the retention that results from it."""
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Final
 

@@ -6,15 +6,13 @@ A *run* holds consecutive changes of one space, and a *block* holds many runs, c
 of versions that this node lacks (gaps.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Final
 
 from lastgood_server.node.archive.database import Database
 from lastgood_server.node.archive.delta_rows import ID_AND_BODY_SQL
-from lastgood_server.node.archive.file import ArchiveFile, D
+from lastgood_server.node.archive.file import ArchiveFile
 from lastgood_server.node.archive.gaps import Gap, GapKind
 from lastgood_server.node.archive.run import unpack_run_numbers
 from lastgood_server.node.archive.runs import ChangesDatabase
@@ -24,7 +22,7 @@ from lastgood_server.node.archive.worker import Archive, Loss
 KEYS_PER_QUERY: Final = 256
 
 
-def scan_keys(file: ArchiveFile[D], table: str, column: str) -> Iterator[int]:
+def scan_keys[D: Database](file: ArchiveFile[D], table: str, column: str) -> Iterator[int]:
     """Yields the keys of a table in ascending order, up to the key that was the highest when the scan began."""
     ((last_key,),) = file.do(partial(fetch_rows, query=f"SELECT max({column}) FROM {table}"), [(0,)])
     key = 0
@@ -72,7 +70,7 @@ def verify_all_rows(archive: Archive, report: Callable[[str], None]) -> Iterator
         yield from _verify_each(archive, archive.samples, keys, partial(_check_deltas, table), report)
 
 
-def _verify_each(
+def _verify_each[D: Database](
     archive: Archive,
     file: ArchiveFile[D],
     keys: Iterator[int],

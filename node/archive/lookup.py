@@ -7,8 +7,6 @@ for a complete state, an anchor or a large delta.
 The functions run on the archive's thread, and raise the same errors as `SampleStore`.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterator
 from itertools import chain

@@ -1,13 +1,11 @@
 """Inspects an archive that is not open. `Archive` cannot do that, because it migrates and repairs what it opens."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, closing, contextmanager, suppress
 from itertools import islice
 from pathlib import Path
-from typing import Final, TypeAlias
+from typing import Final
 
 import zstandard
 
@@ -23,7 +21,7 @@ from lastgood_server.wal.checks import Corrupt
 
 REPORTED_FAULTS_MAX: Final = 100  # reported for each file
 
-OpenReadOnly: TypeAlias = Callable[[Path], AbstractContextManager[sqlite3.Connection]]
+OpenReadOnly = Callable[[Path], AbstractContextManager[sqlite3.Connection]]
 
 
 def verify_archive(directory: Path) -> tuple[int, list[Corrupt]]:

@@ -3,8 +3,6 @@
 store.py explains samples, deltas, and the head and anchor of a chain.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator, Iterator
 from itertools import islice
 from typing import Final

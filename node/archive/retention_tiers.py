@@ -4,8 +4,6 @@ Each tier holds history at one resolution. *Thinning* replaces history with that
 from the last tier. The SQL tables store the tier in the column `level`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from enum import Enum
 from typing import Final, Literal, NamedTuple, Protocol

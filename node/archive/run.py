@@ -4,8 +4,6 @@ The table's column `facts` packs the numbers that queries do not filter by. A *t
 changes (retention_tiers.py). A *streak* is a sequence of changes by one author.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 

@@ -7,13 +7,11 @@ receiver slices each run to fit the ranges of versions that none of its own runs
 node/archive/__init__.py defines the terms of the archive, such as run, tier, thinning, sample and anchor.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Iterator, Sequence
 from itertools import groupby, takewhile
 from operator import attrgetter
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from lastgood_server.node.archive import activity, run_lookup
 from lastgood_server.node.archive.blocks import Block, DamagedBlock, EncodedBlock
@@ -37,7 +35,7 @@ WITH_STATES: Final = 1  # runs that have the state after every change
 WITH_AUTHORS: Final = 2  # runs that have at least the time and author of every change
 
 # The columns of the table `run`: uid, lvc, first_ms, first_index, level, flags, block, bytes, facts and crc.
-RunRow: TypeAlias = tuple[int, int, int, int, int, int, int, int, bytes, int]
+type RunRow = tuple[int, int, int, int, int, int, int, int, bytes, int]
 
 
 class RunBatch(NamedTuple):

@@ -9,8 +9,6 @@ receiver's samples, and is the next one to fill. The *head* of a chain is its ne
 that is stored completely. The SQL column `level` holds the *tier*, which is the resolution of a delta (store.py).
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 from itertools import groupby
@@ -152,7 +150,7 @@ def add_bridge(samples: SamplesDatabase, newer: StateRef, older: StateRef, offer
     older_sample = VersionInterval(older.lvc, older.at_ms, offer.newest_sample.until_ms)
     try:
         row, is_large = samples.compute_row(newer, older, older_sample.until_ms)
-    except (CorruptSlot, DeltaTooLarge):
+    except CorruptSlot, DeltaTooLarge:
         return False
     _insert_rows(samples, newer.uid, LARGE_DELTA_CODE if is_large else offer.tier, [row], older_sample, newer.at_ms)
     return True
@@ -173,7 +171,7 @@ def join_chains(samples: SamplesDatabase, newer: StateRef, older: StateRef, unti
     older_sample = VersionInterval(older.lvc, older.at_ms, max(until_ms, older.at_ms))
     try:
         row, is_large = samples.compute_row(newer, older, older_sample.until_ms)
-    except (CorruptSlot, DeltaTooLarge):
+    except CorruptSlot, DeltaTooLarge:
         return
     if older_head is not None:
         if newer_head.anchor is not None:

@@ -4,8 +4,6 @@ A change consists of `ranges`, which are packed RANGE rows, and `images`, their 
 are undone in reverse order, and each is checked against the CRC of the bytes that the change wrote.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from isal.isal_zlib import crc32

@@ -10,14 +10,12 @@ limits of both files.
 node/archive/__init__.py defines the terms of the archive, such as run, tier, thinning, sample and anchor.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
 from itertools import islice, pairwise
-from typing import Any, Final, Literal, NamedTuple, TypeVar
+from typing import Any, Final, Literal, NamedTuple
 
 from msgspec.structs import replace
 
@@ -66,8 +64,6 @@ EXTRA_MEASUREMENT_INTERVAL_MS: Final = 10 * MINUTE_MS
 UIDS_PER_QUERY: Final = 1_024
 NO_SAMPLE_LVC: Final = -1  # lower than any version
 NO_NEIGHBOURS: Final[tuple[VersionInterval | None, VersionInterval | None]] = (None, None)
-
-T = TypeVar("T")
 
 
 class Loss(NamedTuple):
@@ -427,7 +423,7 @@ class Archive:
 
     # ------------------------------------------------------------ reading history
 
-    def run_on_samples(self, uid: int, task: Callable[[SamplesDatabase], T], default: Any) -> T:
+    def run_on_samples[T](self, uid: int, task: Callable[[SamplesDatabase], T], default: Any) -> T:
         """Flushes the pending deltas of a space, and runs a task on the samples file.
 
         Returns `default` if that fails.
@@ -624,10 +620,7 @@ def _sampled_steps(samples: SamplesDatabase, base: StateRef) -> Iterator[Reverse
         yield ReverseDelta(delta.newer_lvc, delta.newer_ms, None, delta.lvc, delta.size, list(pages.items()), author)
 
 
-Step = TypeVar("Step", bound=ReverseDelta)
-
-
-def take_steps(steps: Iterator[Step], steps_max: int, bytes_max: int) -> list[Step]:
+def take_steps[Step: ReverseDelta](steps: Iterator[Step], steps_max: int, bytes_max: int) -> list[Step]:
     """Takes at most `steps_max` steps, ending with the one that exceeds `bytes_max`."""
     batch = []
     for step in islice(steps, steps_max):

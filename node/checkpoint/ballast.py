@@ -4,8 +4,6 @@ On a full disk, the reserve lets a node apply the entries that it has accepted, 
 space.
 """
 
-from __future__ import annotations
-
 import threading
 
 from lastgood_server.wal.disk import Disk, is_disk_full

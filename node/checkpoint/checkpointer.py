@@ -12,8 +12,6 @@ that still exist.
 An *install* uses the same phases to replace the state with one that a snapshot transfer has received.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any, Final

@@ -4,8 +4,6 @@ Equal replicated states have equal digests on every node. The digest covers the 
 pages, snapshots and undo window bounds of each space.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

@@ -1,7 +1,5 @@
 """Separates the errors of LMDB that prove corruption from those that the machine has caused."""
 
-from __future__ import annotations
-
 import errno
 import os
 from struct import Struct

@@ -7,8 +7,6 @@ rows.py defines the stored rows, each of which ends with a checksum. Loading als
 rows, and refills the *ballast*, the emergency reserve of disk space (ballast.py).
 """
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
@@ -366,7 +364,10 @@ class _CheckpointLoader:
                 packed_spaces = map(Packed, repeat(self.heaps.get(page_sizes[0])), packed_batch.encoded_rows)
             else:
                 packed_spaces = map(
-                    Packed, map(self.heaps.get, packed_batch.page_sizes.tolist()), packed_batch.encoded_rows
+                    Packed,
+                    map(self.heaps.get, packed_batch.page_sizes.tolist()),
+                    packed_batch.encoded_rows,
+                    strict=False,
                 )
             spaces.update(zip(uids, packed_spaces, strict=True))
         return DigestTable(np.array(summary.uids, np.uint64), b"".join(digests)), summary, ordinary_rows

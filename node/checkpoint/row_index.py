@@ -8,8 +8,6 @@ page tables that refer to it are counted. The undo window of a space is stored i
 one. A packed space (node/state/packed.py) stores all of this in a single row, and does not appear in the row index.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Final
 

@@ -4,8 +4,6 @@ LMDB has no checksums, so every value ends with a CRC-32 of its key and content.
 leaves by id, so a leaf that many snapshots share is stored only once.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Sequence
 from operator import itemgetter
@@ -132,7 +130,7 @@ def have_valid_checksums(keys: Sequence[bytes], stored_values: Sequence[bytes]) 
     checksums = b"".join(map(_get_checksum, stored_values))
     if len(checksums) != CRC.size * len(stored_values):
         return False
-    residues = np.fromiter(map(crc32, stored_values, map(crc32, keys)), np.uint32, len(stored_values))
+    residues = np.fromiter(map(crc32, stored_values, map(crc32, keys), strict=False), np.uint32, len(stored_values))
     checksum_bytes = np.frombuffer(checksums, np.uint8).reshape(-1, CRC.size)
     for byte_index, residue_table in enumerate(_RESIDUE_TABLES):
         residues ^= residue_table[checksum_bytes[:, byte_index]]

@@ -5,8 +5,6 @@ read. The step's `read_data` then runs on any thread without changing the node's
 apply thread again. No data is pinned for longer than one step, so a pass can be arbitrarily slow.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
@@ -242,7 +240,7 @@ def _is_readable(record: _RecordRef, location: _RecordLocation | None) -> bool:
     file, offset, salt = location
     try:
         _, payload = read_payload(file.pread(FRAME_HEADER_BYTES + size, offset), file.path, offset, salt)
-    except (Corrupt, OSError):
+    except Corrupt, OSError:
         return False
     return len(payload) == size
 

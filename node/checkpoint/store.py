@@ -5,8 +5,6 @@ crash leaves either the old or the new checkpoint. The memory map grows as neede
 name of each step, so that tests can inject failures.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Callable, Iterable, Iterator

@@ -4,8 +4,6 @@ This covers journal frames, live undo records, checkpoint rows, and the digests 
 continues after an error, so that all corruption is reported.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Iterator
 from contextlib import suppress

@@ -4,14 +4,10 @@ The leader and the state machine look these properties up with `declaration_of`,
 docs/internals/architecture.md explains how to add one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from enum import Enum, auto
-from typing import Final, TypedDict, TypeVar, Unpack
-
-T = TypeVar("T")
+from typing import Final, TypedDict, Unpack
 
 
 class Touches(Enum):
@@ -53,7 +49,7 @@ class InheritedProperties(TypedDict, total=False):
 DECLARATIONS: Final[dict[type, Declaration]] = {}
 
 
-def log_operation(
+def log_operation[T](
     *, level: int, feature: str = "this request", **properties: Unpack[InheritedProperties]
 ) -> Callable[[type[T]], type[T]]:
     """Declares a log operation. A subclass inherits everything except `level` and `feature`."""

@@ -1,7 +1,5 @@
 """Defines the replicated limits. Apply depends on them, so the cluster's first log entry sets them for all nodes."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

@@ -1,7 +1,5 @@
 """Defines the cluster's membership, which a `Configure` entry replaces as a whole (format.md, "Command")."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import msgspec

@@ -3,8 +3,6 @@
 They never become the result of a log entry. Instead, the node repairs the data or stops.
 """
 
-from __future__ import annotations
-
 from abc import abstractmethod
 
 

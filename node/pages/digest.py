@@ -4,8 +4,6 @@ A root is the digest of an entire state. It depends only on the page size, the s
 page that was filled with zeros and a page that was never written (an *absent* page) give the same root.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from functools import partial
 from struct import Struct as Layout

@@ -4,8 +4,6 @@ The digests are stored in arrays, so a million spaces take 32 MB. Hashing all of
 regardless of how many have changed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Final
 

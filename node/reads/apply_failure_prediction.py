@@ -8,8 +8,6 @@ A bulk operation is recorded once for many spaces, and occupies one row of that 
 is a bulk operation that only gives its spaces a new epoch.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from msgspec import UNSET

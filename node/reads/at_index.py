@@ -7,8 +7,6 @@ To *pin* a state is to keep its pages unchanged while it is read. `resolved` ret
 operations applied.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator, Iterable, Iterator
 from typing import Final
 

@@ -4,8 +4,6 @@ A method whose name ends in `_slices` is a generator that yields None where othe
 A *release* is an update that gradually routes users to a new version of a service.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from msgspec import UNSET

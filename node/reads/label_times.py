@@ -4,8 +4,6 @@ Pending bulk operations are never replayed, because that takes milliseconds for 
 which snapshots a space has yet to receive.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Generator, Iterable
 from itertools import chain, islice

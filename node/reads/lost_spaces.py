@@ -1,7 +1,5 @@
 """Finds out whether the spaces that a rollback deletes can be restored, and which ones an undo cannot restore."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

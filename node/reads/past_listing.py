@@ -5,11 +5,9 @@ describes the deletion of a space, and is None while the space exists. `registry
 spaces that can still be restored.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator, Iterator
 from itertools import islice
-from typing import Final, Literal, TypeAlias
+from typing import Final, Literal
 
 from lastgood.api.listing_cursor import ListingMoment, MomentKind
 from lastgood_server.node.log.results import NoTargetReason, Refusal, SnapshotInfo
@@ -29,8 +27,8 @@ DELETIONS_PER_SLICE: Final = 1_024
 DELETED_REASON: Final = "the space has been deleted since, and can still be restored"
 
 # A snapshot, the current state, the history, the reason why the state is unreadable, or None if there was no space.
-_Location: TypeAlias = SnapshotInfo | Literal[NoTargetReason.UNCHANGED] | InHistory | str | None
-NameWithUids: TypeAlias = tuple[str, list[int]]  # a name, with the existing and the deleted spaces that have it
+type _Location = SnapshotInfo | Literal[NoTargetReason.UNCHANGED] | InHistory | str | None
+type NameWithUids = tuple[str, list[int]]  # a name, with the existing and the deleted spaces that have it
 
 
 class PastSpaces:

@@ -9,8 +9,6 @@ A *packed* space is held as compact bytes instead of objects, and unpacking it i
 A leaf of the page table maps 256 pages: `page >> 8` selects the leaf, and `page & 255` the page within it.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 from typing import Final, NamedTuple

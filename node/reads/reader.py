@@ -3,14 +3,9 @@
 The *registry* is the object that holds that state.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
-from typing import TypeVar
 
 from lastgood_server.node.state.registry import Registry
-
-T = TypeVar("T")
 
 
 class Reader:
@@ -22,7 +17,7 @@ class Reader:
 
     registry: Registry
 
-    def _retry_if_state_replaced(self, start_read: Callable[[Registry], Iterator[T | None]]) -> Iterator[T | None]:
+    def _retry_if_state_replaced[T](self, start_read: Callable[[Registry], Iterator[T | None]]) -> Iterator[T | None]:
         """Runs a long read, and restarts it whenever a snapshot transfer has replaced the registry.
 
         The undo records of the old registry no longer exist then, and would appear to be corrupt.

@@ -4,8 +4,6 @@ None of this is stored separately. Packed spaces stay packed, and pending bulk s
 listing may cover millions of idle spaces.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from typing import Final
 

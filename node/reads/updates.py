@@ -6,8 +6,6 @@ number (seq) of each bulk snapshot with the ID of the space's own snapshot. `bul
 those spaces. `resolved` returns a space with its pending bulk operations applied.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain, islice
 from typing import Final

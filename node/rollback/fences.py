@@ -4,8 +4,6 @@ A *fence* is a bulk operation that raises epochs (node/tables/bulk.py). It refus
 have not caught up with it. Once all of them have, each holds the new epoch itself, and the fence can be pruned.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Iterator
 from typing import Final
 

@@ -7,11 +7,9 @@ snapshots at the end. It handles the common operations, and stops before any oth
 Its result and its events must equal those of `CatchUp`, which tests/unit/node/rollback/test_idle_replay.py checks.
 """
 
-from __future__ import annotations
-
 from bisect import insort
 from collections.abc import Iterable
-from typing import Final, TypeAlias
+from typing import Final
 
 from msgspec import UNSET
 
@@ -41,7 +39,7 @@ _RING_BY_ORIGIN: Final = {
     ("rollback", True): "undo",
 }
 
-_Counters: TypeAlias = tuple[int, int, int, int, int, int, int, int]  # the fields of `Context`
+type _Counters = tuple[int, int, int, int, int, int, int, int]  # the fields of `Context`
 
 
 class PendingEnds:

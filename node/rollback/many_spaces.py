@@ -17,8 +17,6 @@ is None while the space exists. `catalogue.moment` holds the log index and time 
 `fence` of a bulk operation is the new epoch of its spaces.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Iterator
 from functools import partial
 from typing import Any, Final

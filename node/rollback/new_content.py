@@ -8,8 +8,6 @@ Generators work in *slices*: they yield None wherever the event loop may run oth
 into the entry are *staged*: earlier entries carry them in parts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import partial
 from itertools import islice

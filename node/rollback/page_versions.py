@@ -5,8 +5,6 @@ It uses this node's snapshots and before-images. The result may be wrong, so the
 `page >> 8` is the number of a page's leaf in the page table, and `page & 255` is its index in that leaf.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

@@ -10,8 +10,6 @@ prepared as the target of a rollback.
 A leaf of the page table maps 256 pages: `page >> 8` selects the leaf, and `page & 255` the page within it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import NamedTuple
 

@@ -7,8 +7,6 @@ The *mark* of a page is the snapshot interval of its last write, which determine
 the number of the page's leaf in the page table, and `page & 255` is its index in that leaf.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterator
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Describes the log entry that is being applied, for the code that takes and removes snapshots."""
 
-from __future__ import annotations
-
 from lastgood_server.node.log.levels import FIRST_BUILD, LAST_CHANGE_TIMES
 from lastgood_server.node.log.results import SnapshotInfo
 from lastgood_server.node.tables.log_clock import Stamp

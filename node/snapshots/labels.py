@@ -5,11 +5,9 @@ whenever the snapshot is requested soon afterwards. Apply stores these messages 
 removal below level SNAPSHOT_ORIGINS must not change.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import UTC, datetime
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -26,8 +24,6 @@ NOTICE_SNAPSHOTS_MAX: Final = 3  # A notice lists at most this many snapshots.
 SPACES_PER_SLICE: Final = 64
 CLUSTER_LIMIT: Final = "cluster"  # The cause of a removal by a bound on bulk operations.
 CLUSTER_LIMIT_EXPLANATION: Final = "the cluster retains a limited number of snapshots of many spaces"
-
-ResultT = TypeVar("ResultT", bound=msgspec.Struct)
 
 
 def explain_eviction(space: SpaceState, setting: str = "labelled") -> str:
@@ -125,7 +121,7 @@ def unknown_snapshot(space: SpaceState, ref: str) -> Refusal:
     return Refusal("not_found", detail)
 
 
-def with_eviction_notice(result: ResultT, evictions: list[EvictedSnapshot]) -> ResultT:
+def with_eviction_notice[ResultT: msgspec.Struct](result: ResultT, evictions: list[EvictedSnapshot]) -> ResultT:
     """Reports the snapshots that an operation has evicted in its result, if the result has a `notice` field."""
     if not evictions or "notice" not in result.__struct_fields__:
         return result

@@ -4,8 +4,6 @@ A *hybrid* snapshot is a difference from the baseline, and becomes the new basel
 snapshot is taken instead. `policy.ring` is the number of snapshots of each origin that a space retains.
 """
 
-from __future__ import annotations
-
 from typing import Final, Literal
 
 from msgspec import UNSET, UnsetType

@@ -6,8 +6,6 @@ rollback would restore them.
 `space.previous_settings` holds the old settings in the meantime.
 """
 
-from __future__ import annotations
-
 from lastgood_server.node.snapshots.context import ApplyContext
 from lastgood_server.node.snapshots.retention import apply_snapshot_retention
 from lastgood_server.node.state.image import PreviousSettings

@@ -14,8 +14,6 @@ spaces that have changed since the previous audit. Views must therefore be proce
 read error, there are no digests until a view supplies `initial_digests` again.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -100,7 +98,7 @@ class Auditor:
         digest: bytes | None
         try:
             digest = self._hash_state(view)
-        except (CorruptSlot, LocalCorruption, Corrupt, OSError):
+        except CorruptSlot, LocalCorruption, Corrupt, OSError:
             # A page or file of this node is unreadable. The scrub and the automatic page repair report that.
             digest = None
             self._has_all_digests = False

@@ -5,10 +5,8 @@ are captured in advance. An object that changes afterwards becomes stale, and is
 latest.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from lastgood_server.node.state.packed import AnyImage
 
@@ -17,11 +15,8 @@ ROWS_PER_TICK: Final = 512  # default number of rows captured per table and tick
 ROWS_PER_TICK_BY_TABLE: Final = {"session": 128, "blob": 4_096}
 TICK_BUDGET_MIN: Final = 1_000  # a preparation may take this many ticks plus twice its initial estimate
 
-Name = TypeVar("Name")
-Image = TypeVar("Image")
 
-
-class Images(Generic[Name, Image]):
+class Images[Name, Image]:
     """Collects the images of spaces, or of the rows of one table, before a freeze."""
 
     def __init__(

@@ -3,8 +3,6 @@
 A packed space is a small space that is encoded as one row of bytes. packed.py describes the sections of such a row.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import islice
 from struct import Struct as Layout

@@ -1,7 +1,5 @@
 """Computes the digest of a small space, which is the same whether or not the space is packed (see packed.py)."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from lastgood_server.node.pages.digest import make_domain_hasher

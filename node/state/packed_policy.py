@@ -1,7 +1,5 @@
 """Converts policies to and from their stored forms. The results are cached, because most spaces share a policy."""
 
-from __future__ import annotations
-
 from functools import lru_cache
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Adds and removes the snapshots of a packed space (see packed.py) without unpacking their page tables."""
 
-from __future__ import annotations
-
 from itertools import zip_longest
 from typing import Final
 

@@ -5,8 +5,6 @@ unset. Their encoded form, the *tail* of the row, stays in `SpaceState.packed_pa
 without being decoded. The tail begins with the *cold* section, which holds the name, policy and snapshots (packed.py).
 """
 
-from __future__ import annotations
-
 import ctypes
 from collections.abc import Callable
 from struct import Struct as Layout

@@ -1,9 +1,6 @@
 """Reads the snapshots of a space without turning a packed space (see packed.py) into an object."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
-from typing import TypeAlias
 
 from lastgood_server.node.log.results import SnapshotInfo
 from lastgood_server.node.state.packed import unpack
@@ -11,9 +8,9 @@ from lastgood_server.node.state.roots import root_of_leaves
 from lastgood_server.node.state.space import SpaceState
 from lastgood_server.node.state.space_cache import Spaces
 
-SnapshotFilter: TypeAlias = Callable[[SnapshotInfo], bool]
+type SnapshotFilter = Callable[[SnapshotInfo], bool]
 # Snapshots with their roots (content digests), newest first. A root is None if computing it might block the event loop.
-SnapshotScan: TypeAlias = Iterator[tuple[SnapshotInfo, bytes | None]]
+type SnapshotScan = Iterator[tuple[SnapshotInfo, bytes | None]]
 
 
 def scan_space(space: SpaceState, matches: SnapshotFilter) -> SnapshotScan:

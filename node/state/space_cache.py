@@ -13,8 +13,6 @@ A partly unpacked object keeps its source in `packed_parts`: (packed image, fixe
 unpacked object, `packed_parts` is None. The fixed fields (`Row`) hold only numbers; `row.snapshots` is a count.
 """
 
-from __future__ import annotations
-
 import gc
 import weakref
 from array import array
@@ -22,7 +20,7 @@ from bisect import bisect_left, bisect_right, insort
 from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import chain
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 import numpy as np
 
@@ -59,10 +57,10 @@ UNPACKS_PER_GC: Final = 128  # spaces that are fully unpacked between two explic
 NAMES_PER_CHUNK: Final = 1_024
 REMOVED_UIDS_SLACK: Final = 64  # `Spaces.sorted_uids` is rebuilt when its removed uids exceed half of it by this many
 
-SpaceMetadata: TypeAlias = PackedSummary | SpaceState  # a read-only view with the fields of `PackedSummary`
-SpaceCounters: TypeAlias = Row | SpaceState  # a much cheaper view with only counters, such as `size` and `lvc`
+type SpaceMetadata = PackedSummary | SpaceState  # a read-only view with the fields of `PackedSummary`
+type SpaceCounters = Row | SpaceState  # a much cheaper view with only counters, such as `size` and `lvc`
 # Page tables with their snapshot ID. None denotes the live state, and 0 a table that an undo record retains.
-Tables: TypeAlias = list[tuple[int | None, Leaves]]
+type Tables = list[tuple[int | None, Leaves]]
 
 
 class FirstPage(NamedTuple):

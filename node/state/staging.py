@@ -4,8 +4,6 @@ The parts are staged under a common name, in any order, and have no effect until
 remains until it is dropped, or until it expires because no further part has arrived.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

@@ -11,8 +11,6 @@ AUTHOR_LAST_USE, the period is always 0, and is not stored.
 Bounded tables are shared among *tenants*. An author's tenant is its token, or else its program without the version.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from bisect import bisect_left, insort

@@ -3,13 +3,11 @@
 The index is derived from the operations, and is not stored.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from operator import attrgetter
-from typing import Final, Generic, Protocol, TypeVar
+from typing import Final, Protocol
 
 INDEXED_UIDS_MAX: Final = 64  # an operation that lists more spaces is a candidate for every space
 
@@ -25,10 +23,7 @@ class _Scoped(Protocol):
     def uids(self) -> tuple[int, ...]: ...
 
 
-Operation = TypeVar("Operation", bound=_Scoped)
-
-
-class OperationIndex(Generic[Operation]):
+class OperationIndex[Operation: _Scoped]:
     """Groups operations by their prefix or, if they list their spaces, by each uid."""
 
     def __init__(self) -> None:

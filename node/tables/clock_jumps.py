@@ -7,8 +7,6 @@ However, replicated time stops while no node is running.
 Only reads use this information, and it is not preserved across restarts.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Final, NamedTuple
 

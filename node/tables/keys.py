@@ -16,8 +16,6 @@ running digest of all changes, which audits and checkpoints use to compare state
 Methods that work "in slices" are generators that yield wherever the event loop may run other work.
 """
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_left
 from collections import deque

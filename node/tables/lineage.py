@@ -4,8 +4,6 @@
 switch to it and never switch back. Members that were presumed lost learn of the recovery when they restart.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple
 

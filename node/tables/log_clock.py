@@ -8,13 +8,11 @@ Rows are in log order, and their times ascend except where the clock was set bac
 started may be an hour ahead until it reaches a time server. If a time occurs twice, the later occurrence is used.
 """
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_right
 from datetime import UTC, datetime
 from math import ceil
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -28,7 +26,7 @@ FAR_FUTURE: Final = 1 << 62  # greater than any real time, key or counter
 _encode: Final = msgspec.msgpack.Encoder().encode
 _decode: Final = msgspec.msgpack.Decoder(tuple[list[int], list[int], list[int]]).decode
 
-Stamp: TypeAlias = tuple[int, int]  # index and wall time of a log entry
+Stamp = tuple[int, int]  # index and wall time of a log entry
 
 
 class LogTime(NamedTuple):

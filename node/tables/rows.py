@@ -4,14 +4,9 @@
 scrub and `lastgood verify` all use that list. `Rows` is the in-memory form of a table, which apply modifies.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from struct import Struct as Layout
-from typing import Any, Final, Generic, NamedTuple, TypeVar
-
-Name = TypeVar("Name")
-Row = TypeVar("Row")
+from typing import Any, Final, NamedTuple
 
 _U64: Final = Layout(">Q")
 
@@ -44,7 +39,7 @@ class RowsImage(NamedTuple):
     deleted_names: frozenset[Any] = frozenset()
 
 
-class Rows(Generic[Name, Row]):
+class Rows[Name, Row]:
     """Holds one table in memory, and tracks which rows have changed.
 
     A caller that keeps the data in its own structures passes `find`, which returns a row in its stored form, and

@@ -7,8 +7,6 @@ An update may therefore be forgotten before an older one with the same label, wh
 If the two overlap, the older one is marked as *superseded*. Otherwise, the label still denotes it for its own spaces.
 """
 
-from __future__ import annotations
-
 import heapq
 from bisect import bisect_left, insort
 from collections import Counter

@@ -6,8 +6,6 @@ records a space retains. It runs on the event loop, so each round has a budget o
 The segment of a position in the undo log is `position >> OFFSET_BITS`.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable
 from typing import Final
@@ -103,7 +101,7 @@ class UndoCompactor:
             budget_bytes -= blob.stored_bytes // READ_COST_DIVISOR
             try:
                 parts = undo_index.needed_parts(blob_no)
-            except (Corrupt, LocalCorruption):
+            except Corrupt, LocalCorruption:
                 continue  # The blob stays in place. The scrub or a reader will report the corruption.
             nbytes = sum(FRAME_HEADER_BYTES + len(part) for _, part in parts)
             if not undo.ensure_capacity(nbytes):

@@ -1,7 +1,5 @@
 """Chooses the space whose undo records are evicted when all spaces together reach a limit."""
 
-from __future__ import annotations
-
 import heapq
 from array import array
 from collections import defaultdict

@@ -7,8 +7,6 @@ each affected page, the size of the space, and the dirty page counters. `Context
 A `log_seq` is the sequence number under which the API lists one before-image, resize or rollback of a space.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from struct import Struct as Layout
 from struct import error as layout_error

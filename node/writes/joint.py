@@ -3,8 +3,6 @@
 Users know such a *joint* transaction as an atomic save. Each of its *parts* is a transaction on one space.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from lastgood_server.node.log.commands import OwnedTx, Tx

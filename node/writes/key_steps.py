@@ -7,8 +7,6 @@ A *step* is one operation of the transaction, such as `set` or `cas` (compare an
 they yield None wherever the event loop may run other tasks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

@@ -5,8 +5,6 @@ it a new epoch, so that writes with the old epoch are rejected. Generators work 
 the event loop may run other tasks. `catalogue.moment` holds the log index and time of the entry that is being applied.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Final
 

@@ -5,8 +5,6 @@ with its author. `current` names the active version of the route, `<version>/rul
 the name prefix of the service's spaces.
 """
 
-from __future__ import annotations
-
 from itertools import islice
 from typing import Final
 

@@ -6,8 +6,6 @@ tests/unit/node/writes/test_whole_pages.py verifies.
 A *leaf* holds the page table entries of 256 pages. A page's *slot* is its location in the heap, or 0 if it is absent.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Names the right method when a program calls one that other stores have, such as `store.list()`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, ClassVar, Final

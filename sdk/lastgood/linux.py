@@ -5,8 +5,6 @@ use old headers. All other code therefore takes only POSIX and BSD names from `s
 tests/tidy/test_portable.py enforces. The values are those of x86-64 and aarch64.
 """
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import mmap

@@ -1,7 +1,5 @@
 """Validates and normalizes the names, labels and other arguments that users pass."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable
 from hashlib import sha256

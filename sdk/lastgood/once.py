@@ -1,7 +1,5 @@
 """Keeps a warning about a recurring situation from being logged on every request."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 from typing import Final
 

@@ -3,23 +3,19 @@
 A space that is created under the name of a deleted one uses the same versions, snapshot IDs and page numbers again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from lastgood.answers import SpaceInfo
 from lastgood.errors import NotFound
 from lastgood.requests import GetSpace
-
-Page = TypeVar("Page")
 
 
 def deleted_while_reading(name: str) -> NotFound:
     return NotFound(f"space {name!r} was deleted while it was being read, and another space has its name now")
 
 
-class SameSpacePages(Generic[Page]):
+class SameSpacePages[Page]:
     """Requests the pages of one listing. If there are several, it looks up the space after each of them.
 
     `ask` sends any request, and `fetch` that of a page. `uid` identifies the space that last had the name.

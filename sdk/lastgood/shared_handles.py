@@ -21,14 +21,12 @@ periodic sweep releases those that the program no longer references, and the old
 shared by all handles, so that the limits hold for the process. It needs no lock, because dict operations are atomic.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import weakref
 from dataclasses import dataclass
 from sys import getrefcount
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from lastgood.memento.anything import pack_anything
 
@@ -41,10 +39,10 @@ ENTRY_BYTES: Final = 256  # added to the size of each object
 # Python shares such values between unrelated parts of a program, so their identity says nothing about their origin.
 _SHARED_TYPES: Final = frozenset({type(None), bool, int, float, str, bytes, tuple, frozenset})
 
-Caller: TypeAlias = "weakref.ref[Any]"  # a task or a thread; unlike an ID, the reference is never reused
+type Caller = "weakref.ref[Any]"  # a task or a thread; unlike an ID, the reference is never reused
 # The object, its handle, its event number (None unless a load returned it), its size, its version number, a record if
 # it is a default, and one if it was loaded while a save had an unknown outcome.
-_Entry: TypeAlias = "tuple[object, HandleHistory, int | None, int, int, _Default | None, UncertainLoad | None]"
+type _Entry = "tuple[object, HandleHistory, int | None, int, int, _Default | None, UncertainLoad | None]"
 
 
 @dataclass(slots=True)

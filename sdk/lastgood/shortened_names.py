@@ -4,12 +4,10 @@ A shortened name keeps only the beginning of its key, so a longer prefix cannot 
 prefix is unknown, which is why the result is a warning and not an error. Nodes and the SDK both use this check.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from lastgood import requests
 from lastgood.errors import LastgoodError, NotFound
@@ -39,8 +37,6 @@ NAMES_TO_CHECK: Final = 2  # the prefix itself may be one of the shortened names
 REPORTED_PREFIXES_MAX: Final = 1_024
 
 _log: Final = logging.getLogger("lastgood.names")
-
-T = TypeVar("T")
 
 
 def shortened_prefix(prefix: str | None) -> str | None:
@@ -84,7 +80,7 @@ class ShortenedNameCheck:
             _log.warning("%s The prefix is %r.", SHORTENED_NAMES_WARNING, prefix)
         return True
 
-    async def warn_with_response(self, cluster: RequestSender, prefix: str, response: Awaitable[T]) -> T:
+    async def warn_with_response[T](self, cluster: RequestSender, prefix: str, response: Awaitable[T]) -> T:
         """Waits for a request that has already been sent, so that the check does not reorder requests."""
         try:
             result = await response

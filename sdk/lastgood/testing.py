@@ -13,8 +13,6 @@ pytest discovers the fixtures automatically when the library is installed. The s
 that need a cluster fail with an explanation. Each pytest-xdist worker has its own cluster.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import os

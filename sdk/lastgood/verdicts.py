@@ -1,7 +1,5 @@
 """Interprets the results of user-written checks, such as invariants and health checks."""
 
-from __future__ import annotations
-
 import sys
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Maps current names to those of releases. Up to 0.4.0, the `node` package had no subpackages."""
 
-from __future__ import annotations
-
 import sys
 from importlib import import_module
 from importlib.util import find_spec

@@ -1,7 +1,5 @@
 """Generates random logs in which spaces stay idle during long series of bulk operations."""
 
-from __future__ import annotations
-
 from lastgood_server.node.log import commands as ops
 from lastgood_server.node.log.levels import Build
 from tests.compat.random_log import PREFIXES, RandomLog

@@ -5,8 +5,6 @@ path), and `facts.json`, which describes the content. Regenerate the data whenev
 changes. After the release, the data is frozen, and the next level gets its own directory.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import json

@@ -1,11 +1,9 @@
 """Generates random logs with every operation of a feature level. They use few names, so that operations interact."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from random import Random
-from typing import Any, Final, Self, TypeVar
+from typing import Any, Final, Self
 
 from msgspec.structs import asdict
 
@@ -19,7 +17,6 @@ from lastgood_server.node.state.space import SpaceState
 from tests.compat.replay import Replay
 from tests.unit.node.durable import AHEAD_MS, LIMITS, DurableNode
 
-T = TypeVar("T")
 NAMES: Final = ("a-1", "a-2", "a-3", "a-x1", "a-x2", "b-1", "b-2", "c", *(f"a-y{number}" for number in range(30)))
 PREFIXES: Final = ("a-", "a-", "a-x", "b-", "")
 LABELS: Final = ("v1", "v2", "v3")
@@ -176,7 +173,7 @@ class RandomLog:
 
     # ------------------------------------------------------------ arguments
 
-    def maybe(self, value: T, chance: float = 0.3) -> T | None:
+    def maybe[T](self, value: T, chance: float = 0.3) -> T | None:
         return value if self.rng.random() < chance else None
 
     def name(self) -> str:

@@ -11,8 +11,6 @@
 | `surface.json`, `openapi.json`, `metrics.txt`, `settings.json` | the public interface |
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

@@ -3,8 +3,6 @@
 If a release stores something new, add a step to `STEPS`. A new kind of fact also needs a check in test_released.py.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import json

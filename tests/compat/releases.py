@@ -1,7 +1,5 @@
 """Locates the wheels of releases, and switches nodes from one release to another."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import tempfile

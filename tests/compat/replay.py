@@ -3,8 +3,6 @@
 python -m tests.compat.replay < logs > effects
 """
 
-from __future__ import annotations
-
 import sys
 from typing import Any
 

@@ -1,10 +1,9 @@
 """Extracts the public interface of the installed package: SDK signatures, commands with their options, and routes with
 their parameters and responses. `lost` lists the parts of a release's interface that are missing now."""
 
-from __future__ import annotations
-
 import inspect
 import re
+from annotationlib import Format
 from collections.abc import Iterator
 from enum import EnumType
 from importlib import import_module
@@ -50,8 +49,8 @@ def arguments(value: Any) -> list[str]:
     if isinstance(value, EnumType):  # From Python 3.12 on, `signature` abbreviates these to `*values`.
         value = EnumType.__call__
     try:
-        return list(inspect.signature(value).parameters)
-    except (TypeError, ValueError):
+        return list(inspect.signature(value, annotation_format=Format.STRING).parameters)
+    except TypeError, ValueError:
         return []
 
 

@@ -1,7 +1,5 @@
 """An archive written by released nodes stays readable after an upgrade, a downgrade, and another upgrade."""
 
-from __future__ import annotations
-
 import math
 import os
 import re

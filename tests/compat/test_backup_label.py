@@ -1,7 +1,5 @@
 """A backup by 0.11.0 finds its own snapshots, although their label now denotes those of the user."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """A cluster of mixed releases ignores no condition, and a new node recognizes the saves that old nodes stored."""
 
-from __future__ import annotations
-
 import uuid
 from functools import partial
 from itertools import product

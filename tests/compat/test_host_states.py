@@ -1,7 +1,5 @@
 """States saved by released hot-swap hosts load with the same values as under release 0.6.0."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

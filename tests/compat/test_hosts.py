@@ -1,7 +1,5 @@
 """Released and current hot-swap hosts and clients can use each other's saved rooms."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -3,8 +3,6 @@
 No released node can reduce the steps to some fields, so the client falls back to whole steps.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

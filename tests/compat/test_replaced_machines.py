@@ -1,7 +1,5 @@
 """The old machine of a replaced member never takes the place of the new one, whichever release it runs."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -4,8 +4,6 @@ Otherwise nodes diverge during a rolling upgrade, or when they replay their jour
 try more logs than the test suite has time for: `LOGS=1000 pytest tests/compat/test_same_effects.py`.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """`lastgood cluster save` with the nodes and the cluster saves of older releases."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

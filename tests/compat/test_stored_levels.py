@@ -3,8 +3,6 @@
 `make regenerate` generates the data of the current level.
 """
 
-from __future__ import annotations
-
 import asyncio
 from datetime import datetime
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Released clusters are upgraded node by node while a program writes through a released client."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

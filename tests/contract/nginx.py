@@ -1,7 +1,5 @@
 """Locates the installed NGINX, and provides settings that keep its files in one directory."""
 
-from __future__ import annotations
-
 import shutil
 
 NGINX = shutil.which("nginx") or shutil.which("nginx", path="/usr/sbin")

@@ -1,7 +1,5 @@
 """The LMDB checkpoint store and its simulated counterpart behave identically and survive crashes."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

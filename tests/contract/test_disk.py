@@ -1,7 +1,5 @@
 """The real disk and the simulated disk behave identically."""
 
-from __future__ import annotations
-
 import pytest
 
 from lastgood_server.chaos.sim.disk import SimDisk

@@ -1,7 +1,5 @@
 """NGINX with the rules of a route sends each user to the version that the SDK chooses."""
 
-from __future__ import annotations
-
 import http.client
 import socket
 import subprocess

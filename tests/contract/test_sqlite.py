@@ -1,7 +1,5 @@
 """The simulated SQLite database persists the same data as a real file."""
 
-from __future__ import annotations
-
 import sqlite3
 
 import pytest

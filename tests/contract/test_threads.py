@@ -1,7 +1,5 @@
 """Operating system threads and simulated threads behave identically."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Runs every fuzz target on its stored inputs, and on reproducible mutations of them."""
 
-from __future__ import annotations
-
 import random
 from struct import Struct
 

@@ -1,7 +1,5 @@
 """Installs the package as users do: with pip, into a fresh virtual environment, without a compiler or a checkout."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

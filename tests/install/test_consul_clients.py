@@ -1,7 +1,5 @@
 """Unmodified Consul clients work. Each needs its own environment, because they share the module name `consul`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Installs the Go and JavaScript clients outside the checkout, and runs the manual's examples and boardgame.io."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """deploy/install.py, with the real pip, a tiny project, and a package index on the loopback interface."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sysconfig

@@ -1,7 +1,5 @@
 """Each installation method produces a working installation."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import shutil

@@ -1,7 +1,5 @@
 """A client generated from a node's OpenAPI document works in a separate environment."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from pathlib import Path

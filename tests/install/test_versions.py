@@ -1,7 +1,5 @@
 """With other versions of its dependencies, the SDK passes its unit tests and works with a real cluster."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,8 +1,6 @@
 """Checks that written pages can be overwritten on a full btrfs. Run in namespaces: `python -m
 tests.root.btrfs NAME`."""
 
-from __future__ import annotations
-
 import os
 import sys
 import tempfile

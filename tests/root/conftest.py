@@ -1,7 +1,5 @@
 """Real faults need namespaces, and most need root. A test that cannot run here is skipped with the reason."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Measures the effect of each fault. Runs inside its own namespaces: `python -m tests.root.effects NAME`."""
 
-from __future__ import annotations
-
 import errno
 import os
 import subprocess

@@ -3,8 +3,6 @@
 Runs inside its own namespaces: `python -m tests.root.pods NAME`.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

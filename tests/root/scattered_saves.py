@@ -1,7 +1,5 @@
 """Checks the disk writes of scattered saves. Run in namespaces: `python -m tests.root.scattered_saves ROOMS`."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import shutil

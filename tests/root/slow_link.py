@@ -4,8 +4,6 @@ Runs inside its own namespaces: `python -m tests.root.slow_link NAME [MIB]`. The
 is permanently partitioned from the third node.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

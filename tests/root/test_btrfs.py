@@ -1,7 +1,5 @@
 """A full copy-on-write file system does not crash a process that writes to mapped pages."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Each injected fault takes effect. An ineffective fault would let every chaos run pass."""
 
-from __future__ import annotations
-
 import pytest
 
 EFFECTS = [

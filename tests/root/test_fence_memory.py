@@ -1,7 +1,5 @@
 """A node of 0.11.0 that ran out of memory while retiring fences recovers as the upgrade notes describe."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import uuid

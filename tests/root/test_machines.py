@@ -1,7 +1,5 @@
 """Chaos runs with real faults pass, and a power cut exposes a node that acknowledges writes before syncing them."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A node in a real control group refuses what exceeds its memory limit, and the kernel never has to kill a process."""
 
-from __future__ import annotations
-
 import shlex
 import time
 import uuid

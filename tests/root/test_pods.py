@@ -1,7 +1,5 @@
 """Nodes under the conditions of Kubernetes, with the settings of deploy/kubernetes."""
 
-from __future__ import annotations
-
 import pytest
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]

@@ -1,7 +1,5 @@
 """The bytes that a node writes to its disk depend on the saves, and not on the size of its heap."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

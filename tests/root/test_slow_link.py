@@ -1,7 +1,5 @@
 """On a lossy or congested 10 Mbit/s link, snapshot transfers use most of the bandwidth and cause no election."""
 
-from __future__ import annotations
-
 import pytest
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]

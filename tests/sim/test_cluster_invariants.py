@@ -1,7 +1,5 @@
 """The invariants hold for a few seeds of the simulation without planted bugs. `make sim SEEDS=a:b` runs more."""
 
-from __future__ import annotations
-
 import pytest
 
 from lastgood_server.chaos.sim.cluster.run import run_seed

@@ -1,7 +1,5 @@
 """The invariants hold while the membership changes or disks fill up, under load and faults."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

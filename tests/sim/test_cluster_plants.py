@@ -1,7 +1,5 @@
 """The simulation detects planted bugs in every layer. These tests cover the quick ones, and `hunt.py` covers all."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 
 import pytest

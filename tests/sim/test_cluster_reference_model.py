@@ -1,7 +1,5 @@
 """The simulation's reference model accepts correct state machines, and detects planted bugs in them."""
 
-from __future__ import annotations
-
 import random
 from contextlib import ExitStack
 from types import SimpleNamespace

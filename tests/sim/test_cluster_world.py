@@ -1,7 +1,5 @@
 """Tests the simulated world's determinism and its detection of failures, and deadlines and authors within it."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

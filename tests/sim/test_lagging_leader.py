@@ -1,7 +1,5 @@
 """Requests that are planned outside apply reach a leader that has not applied the last acknowledged changes yet."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

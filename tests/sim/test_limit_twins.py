@@ -3,8 +3,6 @@
 To run more histories: `SEEDS=2000 pytest tests/sim/test_limit_twins.py --dist load`.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import closing
 

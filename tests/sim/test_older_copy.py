@@ -1,7 +1,5 @@
 """No acknowledged write is lost silently when a node boots from an older copy of its disk."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

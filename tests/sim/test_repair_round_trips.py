@@ -3,8 +3,6 @@
 The node is simulated, so durations are counts of round trips and do not depend on the machine.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Iterator

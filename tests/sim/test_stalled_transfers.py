@@ -1,7 +1,5 @@
 """A stalled snapshot transfer reports its cause, pins no resources, and finishes when the fault ends."""
 
-from __future__ import annotations
-
 import pytest
 
 from lastgood_server.chaos.sim.cluster.stalled_transfers import FAULTS, RULE, run_stalled_transfer

@@ -3,8 +3,6 @@
 The steps depend only on the seed, so the test can compute the expected state.
 """
 
-from __future__ import annotations
-
 import os
 import random
 from collections.abc import Iterator

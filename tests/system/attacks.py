@@ -1,7 +1,5 @@
 """Malicious input for the attack tests: ambiguous requests, floods and oversized payloads."""
 
-from __future__ import annotations
-
 from typing import Final
 
 HOST: Final = b"Host: localhost\r\n"

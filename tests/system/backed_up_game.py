@@ -1,7 +1,5 @@
 """A game with many rooms, for the tests of backups."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from itertools import count

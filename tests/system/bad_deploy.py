@@ -1,7 +1,5 @@
 """An incident for the console: 300 rooms of six players, and a release that corrupts gold and inventories."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 

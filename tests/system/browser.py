@@ -1,7 +1,5 @@
 """A real browser, driven over its debugging protocol: just enough to open a page, wait for it and click."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

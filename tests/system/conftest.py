@@ -4,8 +4,6 @@ A cluster has one node, unless the test asks for more because it is about replic
 long election timeouts, unless the test is marked `elections`.
 """
 
-from __future__ import annotations
-
 import itertools
 from contextlib import ExitStack
 

@@ -3,8 +3,6 @@
 python -m tests.system.console_pictures [FOLDER]
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import io

@@ -1,7 +1,5 @@
 """A plain HTTP client for real nodes. `Client` also validates every response against the served OpenAPI document."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import http.client

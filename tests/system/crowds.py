@@ -1,7 +1,5 @@
 """Sends hundreds of requests at the same moment, and verifies that each gets exactly one response."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator, Callable, Sequence

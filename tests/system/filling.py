@@ -1,7 +1,5 @@
 """Fills disks and spaces."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 

@@ -7,8 +7,6 @@ command, such as FROM_SCRATCH.
     python -m tests.system.forks FD      the fork server, which reads one request per message from that socket
 """
 
-from __future__ import annotations
-
 import gc
 import json
 import os

@@ -1,7 +1,5 @@
 """A game in several versions, whose rooms a release moves from one to the next."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 

@@ -4,8 +4,6 @@ It prints a JSON line `[what, tick, update]` for the loaded state and for each a
 latest update under which the game was played. If it loses a guard while running, it exits with a traceback.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

@@ -1,7 +1,5 @@
 """A game that alternates between good and bad versions by hot swaps, and reports each tick until it is killed."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from contextlib import ExitStack

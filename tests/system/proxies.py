@@ -1,7 +1,5 @@
 """Proxies in front of nodes: NGINX as the manual configures it, and a proxy that tests can script."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import threading

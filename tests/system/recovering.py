@@ -1,7 +1,5 @@
 """Performs the steps of "A majority is lost" in docs/recovery.md, with the documented commands and file edits."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Rooms that need a repair, and the code that repairs them."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import shlex

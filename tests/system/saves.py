@@ -1,7 +1,5 @@
 """Saves and restores real clusters, for the tests of `lastgood cluster save`."""
 
-from __future__ import annotations
-
 import random
 import shutil
 import time

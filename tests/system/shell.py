@@ -1,7 +1,5 @@
 """Runs commands in one bash process on a terminal of 80 columns, and returns what the terminal shows."""
 
-from __future__ import annotations
-
 import os
 import pty
 import re

@@ -1,7 +1,5 @@
 """A client that runs random SQL on a space and on a local file, and is killed at any moment."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from hashlib import sha256
 from multiprocessing.connection import Connection as Pipe

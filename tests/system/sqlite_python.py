@@ -1,7 +1,5 @@
 """Python's own tests of `sqlite3`, on spaces. Prints the name of each that fails."""
 
-from __future__ import annotations
-
 import io
 import os
 import unittest

@@ -3,8 +3,6 @@
 Third-party test suites load it as a pytest plugin (`-p sqlite_spaces`) or import it first.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import re

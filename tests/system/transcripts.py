@@ -3,8 +3,6 @@
 Only the kinds of values that are listed here may differ, and so may the spacing, which depends on them.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """Helpers that access real nodes as users do: through the CLI, the metrics, and a program that keeps writing."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

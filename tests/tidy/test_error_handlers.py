@@ -3,8 +3,6 @@
 A handler of a catch-all class must raise, or use the error: check its code, pass it on, or record it as a failure.
 """
 
-from __future__ import annotations
-
 import ast
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Apply depends only on the cluster's feature level, never on the level that the running build supports."""
 
-from __future__ import annotations
-
 import ast
 from pathlib import Path
 

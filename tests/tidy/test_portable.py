@@ -1,7 +1,5 @@
 """No code depends on a Linux-specific name that some Python builds lack."""
 
-from __future__ import annotations
-
 import ast
 from pathlib import Path
 

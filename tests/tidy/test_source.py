@@ -1,7 +1,5 @@
 """Checks the source for banned calls, long functions and machine-specific paths."""
 
-from __future__ import annotations
-
 import ast
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Untrusted data is never unpickled: our modules do not use pickle, and it is disabled in the Raft library."""
 
-from __future__ import annotations
-
 import ast
 from pathlib import Path
 from types import ModuleType

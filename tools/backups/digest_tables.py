@@ -4,8 +4,6 @@ The next backup uses them to find the changed pages, even if this backup's snaps
 checks the stored pages against them. Each object is a table with one row for each leaf of 256 pages.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from struct import Struct

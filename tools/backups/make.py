@@ -3,8 +3,6 @@
 The package's docstring defines the terms, and `documents.Backup` explains the stored fields.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import lastgood
@@ -71,7 +69,7 @@ async def _prepare_stream(
             return pending, await prepare_stream(
                 pending.handle, pending.snapshot, stream_base_of(repository, pending.base)
             )
-        except (DamagedStream, ObjectNotFound, ObjectTooLarge):
+        except DamagedStream, ObjectNotFound, ObjectTooLarge:
             pending = await restart_as_full(repository, pending, now)
     return pending, await prepare_stream(pending.handle, pending.snapshot, None)
 

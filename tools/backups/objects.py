@@ -1,7 +1,5 @@
 """Defines the object storage interface, and implements it for a local directory. `s3.py` implements it for buckets."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import secrets
@@ -10,7 +8,7 @@ from contextlib import suppress
 from datetime import datetime
 from functools import partial
 from itertools import islice
-from typing import Any, Final, NamedTuple, Protocol, TypeVar
+from typing import Any, Final, NamedTuple, Protocol
 
 from lastgood_server.wal.disk import RealDisk
 
@@ -21,7 +19,6 @@ _STAGING_PREFIX: Final = ".staged-"
 _BACKUP_DIRECTORIES: Final = ("spaces", "packs")  # the first backup creates one of these
 _LISTING_BATCH_SIZE: Final = 1_000
 _STAGING_ATTEMPTS_MAX: Final = 100
-T = TypeVar("T")
 
 
 class ObjectNotFound(Exception):
@@ -109,7 +106,7 @@ class DirectoryStorage:
             raise StorageFailed(f"{name!r} is not a valid object name")
         return os.path.join(self._path, name)
 
-    async def _run_in_thread(
+    async def _run_in_thread[T](
         self, work: Callable[..., T], *arguments: Any, passthrough: type[OSError] | tuple[()] = ()
     ) -> T:
         """Runs `work` in a thread. Converts any OSError except `passthrough` to StorageFailed."""

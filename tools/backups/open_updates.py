@@ -4,8 +4,6 @@ A run backs up the current states, including the writes of an open update, becau
 is rolled back instead, a restore of that run brings its writes back, and nothing can roll them back again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import datetime
 

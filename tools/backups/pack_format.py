@@ -3,11 +3,9 @@
 A pack holds the backups of many small spaces. It has two compressed sections: the index, and then the contents.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from struct import Struct
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 import msgspec
 import zstandard
@@ -24,7 +22,6 @@ invariant(SECTION_HEADER.size == 26, "docs/internals/format.md, packs", size=SEC
 PACK_BYTES: Final = 8 << 20  # a pack is full at this `weight`
 INDEX_ENTRY_BYTES: Final = 512
 SECTION_BYTES_MAX: Final = 4 * PACK_BYTES  # before compression
-T = TypeVar("T")
 _digest: Final = make_domain_hasher("lastgood 2026 backup pack v1")
 
 
@@ -86,7 +83,7 @@ def _encode_section(rows: object) -> bytes:
     return seal_section(zstandard.compress(msgspec.msgpack.encode(rows)))
 
 
-def _decode_section(raw: bytes, section_type: type[T]) -> T:
+def _decode_section[T](raw: bytes, section_type: type[T]) -> T:
     version = int.from_bytes(raw[4:6])
     body = raw[SECTION_HEADER.size :]
     if seal_section(body, version) != raw:

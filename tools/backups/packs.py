@@ -12,15 +12,13 @@ Objects are immutable, and there are no locks. A client deletes a pack only afte
 backups to a pack whose name sorts later. A reader that finds a pack missing therefore lists again, and finds the copy.
 """
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Mapping, Sequence, Set
 from contextlib import suppress
 from datetime import datetime
 from random import Random
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -51,7 +49,6 @@ PACKS_PREFIX: Final = "packs/"
 INDEX_CACHE_BYTES_MAX: Final = 16 << 20  # indexes are cached in compressed form
 ERASE_ROUNDS_MAX: Final = 20
 _PACK_FILE_PATTERN: Final = re.compile(r"(.{25}-[0-9]{6})\.(?:pack|index)")
-T = TypeVar("T")
 BackupFilter = Callable[[PackedBackup], bool]
 
 
@@ -200,7 +197,7 @@ class Packs:
         if not is_retired(self.directory) and sum(map(len, self._index_cache.values())) < INDEX_CACHE_BYTES_MAX:
             self._index_cache[pack] = raw
 
-    async def _read_object(self, pack: str, suffix: str, decode: Callable[[bytes], T]) -> T | None:
+    async def _read_object[T](self, pack: str, suffix: str, decode: Callable[[bytes], T]) -> T | None:
         """Reads and decodes an object. Returns None if it is corrupt, unreadable or missing. Raises _PackReplaced."""
         name = f"{self.prefix}{pack}.{suffix}"
         try:

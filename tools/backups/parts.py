@@ -5,8 +5,6 @@ the missing parts, and a part that is uploaded twice has the same pages. S3 mult
 client would have to remember an upload ID, and abandoned uploads leave invisible data behind.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from functools import partial
@@ -59,7 +57,7 @@ async def put_stream(
     """
     try:
         existing_parts = await _existing_parts(outgoing, objects, prefix)
-    except (ConflictingStream, DamagedStream, ObjectTooLarge):
+    except ConflictingStream, DamagedStream, ObjectTooLarge:
         if not owns_prefix:
             raise
         existing_parts = {}
@@ -177,7 +175,7 @@ class PartsSource(SingleStreamSource):
         """Frees the memory. The first part is read again when it is needed."""
         self._cached_first_part = None
 
-    async def items(self, first_frame: int) -> AsyncGenerator[Pages | StateEnd, None]:
+    async def items(self, first_frame: int) -> AsyncGenerator[Pages | StateEnd]:
         decoder = StreamDecoder()
         part_count = count_parts(self.header.frames)
         start_part = min(first_frame // PART_FRAMES, part_count - 1)

@@ -1,7 +1,5 @@
 """Restores a standalone backup by streaming its chain into a cluster. `unpacking.py` restores packed backups."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import aclosing
 from typing import Final
@@ -49,7 +47,7 @@ class Chain:
     def byte_counter(self) -> ByteCounter:
         return ByteCounter(sum(source.byte_counter.nbytes for source in self._sources))
 
-    async def items(self, first_frame: int) -> AsyncGenerator[Pages | StateEnd, None]:
+    async def items(self, first_frame: int) -> AsyncGenerator[Pages | StateEnd]:
         """Yields the frames, numbered consecutively across all backups.
 
         If `first_frame` is at the boundary between two backups, the end of the earlier one is yielded again, because

@@ -1,7 +1,5 @@
 """Decides which backups to retain. The result depends only on the backups and the rules, not on the current time."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime

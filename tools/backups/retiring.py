@@ -7,8 +7,6 @@ A backup is copied before its original is marked as deleted. A reader therefore 
 the retired directories after reading the others, as `Repository.walk_packs` does.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Set
 from datetime import datetime, timedelta
 

@@ -5,8 +5,6 @@ back a run that the retention rules have just deleted. Instead, a client that de
 and readers apply all withdrawals of the run.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence, Set

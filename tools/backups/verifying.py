@@ -1,7 +1,5 @@
 """Verifies standalone backups by reading them completely. This does not need a cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import aclosing
 

@@ -3,8 +3,6 @@
 A blocked loop would miss responses, heartbeats and signals, and would then blame the cluster for the delay.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Shows the progress of a long data transfer: as a bar on a terminal, or as periodic lines of text or JSON."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Callable, Iterator

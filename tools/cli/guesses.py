@@ -3,8 +3,6 @@
 A word is a synonym only if it cannot mean anything else. Everything that needs interpretation is merely suggested.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections import deque

@@ -1,7 +1,5 @@
 """Reads stdin and the files that a user names. Any of them may be an endless pipe, so every read has a limit."""
 
-from __future__ import annotations
-
 import codecs
 import sys
 from typing import IO, Final

@@ -1,10 +1,9 @@
 """Generates the reference pages of commands, routes, metrics and the Python SDK: `make reference`."""
 
-from __future__ import annotations
-
 import inspect
 import re
 import sys
+from annotationlib import Format
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
@@ -117,7 +116,7 @@ class Verbatim(str):
 
 def signature(function: Callable[..., object]) -> str:
     """Formats the parameters with their defaults, and the return type."""
-    declared = inspect.signature(function)
+    declared = inspect.signature(function, annotation_format=Format.STRING)
     parameters = []
     for parameter in declared.parameters.values():
         if parameter.name == "self":

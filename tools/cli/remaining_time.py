@@ -1,7 +1,5 @@
 """Estimates how long the current phase of a long command will take."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

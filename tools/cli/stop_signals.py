@@ -1,23 +1,19 @@
 """Lets a command report its partial work when a supervisor stops it or its terminal closes, as it does after Ctrl-C."""
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import os
 import signal
 import threading
 from collections.abc import Awaitable
-from typing import Final, TypeVar
+from typing import Final
 
 STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGHUP)
 CLEANUP_S: Final = 4.0  # a cleanup that takes longer, because a node does not respond, is cancelled too
 EXIT_S_MAX: Final = 12.0  # the process then ends even if its report cannot be written
 
-T = TypeVar("T")
 
-
-async def cancel_on_stop_signal(work: Awaitable[T]) -> T:
+async def cancel_on_stop_signal[T](work: Awaitable[T]) -> T:
     """Awaits `work`, and cancels it after SIGTERM or SIGHUP. It then raises KeyboardInterrupt, like Ctrl-C.
 
     The process ends by that signal once the command has finished, or after EXIT_S_MAX. A signal that the process

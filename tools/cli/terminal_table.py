@@ -1,7 +1,5 @@
 """Fits a table to the width of the terminal without splitting names or numbers."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

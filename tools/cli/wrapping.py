@@ -1,7 +1,5 @@
 """Breaks text and suggested commands into lines that fit the terminal, which would otherwise break them anywhere."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import textwrap

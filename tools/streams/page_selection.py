@@ -5,8 +5,6 @@ Merkle tree, which covers 256 pages. The batches are compared as they arrive, an
 little memory is needed.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Formats and parses the tokens that resume an interrupted stream. They have a checksum, because users copy them."""
 
-from __future__ import annotations
-
 import re
 from typing import Final, NamedTuple
 

@@ -3,8 +3,6 @@
 `tools/backups/parts.py` reads them from object storage.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import AsyncGenerator
@@ -59,7 +57,7 @@ class StreamSource(Protocol):
     def max_pages(self) -> int: ...
     @property
     def byte_counter(self) -> ByteCounter: ...
-    def items(self, first_frame: int) -> AsyncGenerator[Pages | StateEnd, None]:
+    def items(self, first_frame: int) -> AsyncGenerator[Pages | StateEnd]:
         """Yields the page frames and the verified end of each state. Raises DamagedStream.
 
         The caller does not need the frames before `first_frame`, so a source may skip them.
@@ -86,7 +84,7 @@ class ClusterSource(SingleStreamSource):
         super().__init__(outgoing.header, outgoing.identity)
         self._outgoing = outgoing
 
-    async def items(self, first_frame: int) -> AsyncGenerator[Pages | StateEnd, None]:
+    async def items(self, first_frame: int) -> AsyncGenerator[Pages | StateEnd]:
         size = self.header.size
         async for pages in read_frames(self._outgoing, lambda frame: Pages(frame, size), first_frame=first_frame):
             self.byte_counter.nbytes += len(pages.frame.data)
@@ -129,7 +127,7 @@ class ByteSource(SingleStreamSource):
             await asyncio.to_thread(_read_frame, self._decoder, self._file, self.byte_counter, 0)
         return None
 
-    async def items(self, first_frame: int) -> AsyncGenerator[Pages | StateEnd, None]:
+    async def items(self, first_frame: int) -> AsyncGenerator[Pages | StateEnd]:
         while True:
             frame = await asyncio.to_thread(_read_frame, self._decoder, self._file, self.byte_counter, first_frame)
             if isinstance(frame, EndFrame):

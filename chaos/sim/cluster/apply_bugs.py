@@ -8,8 +8,6 @@ A supervisor restarts the nodes, and an operator follows the instructions of `la
 - A node that is added later can serve requests.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 from dataclasses import replace

@@ -3,8 +3,6 @@
 A `Life` is one simulated process (life.py), and an `End` is one end of a connection (network.py).
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING, Any
 

@@ -1,7 +1,5 @@
 """Virtual time: one event queue for the whole cluster, and a clock with its own offset and drift for each node."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from heapq import heappop, heappush
 from typing import Any, Final

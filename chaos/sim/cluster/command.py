@@ -8,8 +8,6 @@ python -m lastgood_server.chaos.sim.cluster --archive --seeds 0:500
 python -m lastgood_server.chaos.sim.cluster --trades --seeds 0:500
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import multiprocessing

@@ -3,8 +3,6 @@
 A checksum is None if a page is corrupt and the node has not detected that yet. Such a state cannot be compared.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 from zlib import crc32
 

@@ -5,8 +5,6 @@ write, so that the leader accepts entries that some followers cannot store. The 
 respond as the troubleshooting guide describes. After the faults, all nodes must agree again.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace

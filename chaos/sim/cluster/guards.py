@@ -4,10 +4,8 @@ The product has no switches for these checks, and a removal lasts until the `Pat
 PySyncObj. S1 and S2 refer to its defects in docs/internals/raft.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from lastgood_server.chaos.sim.cluster.patches import Patches
 from lastgood_server.cluster.consensus.core import ConsensusCore
@@ -24,7 +22,7 @@ from lastgood_server.cluster.consensus.wire import AppendContext, Wire
 from lastgood_server.node.log.commands import configuration_of
 from lastgood_server.node.log.members import Configuration
 
-Removal: TypeAlias = Callable[[Patches], None]
+type Removal = Callable[[Patches], None]
 UNREACHABLE_INDEX: Final = 1 << 60  # higher than any real log index
 
 

@@ -3,8 +3,6 @@
 python -m lastgood_server.chaos.sim.cluster.hunt [--starts 0 500 1000] [--seeds-max 100] [--jobs 2] [NAME ...]
 """
 
-from __future__ import annotations
-
 import argparse
 import multiprocessing
 import re

@@ -5,8 +5,6 @@ process is dead. A dead process never runs again; a restart creates a new `Life`
 *effects*, are counted so that a process can be killed between any two of them.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable

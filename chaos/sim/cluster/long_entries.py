@@ -1,7 +1,5 @@
 """Simulates entries that are slow to apply, like the rollback of a space that is larger than any simulated one."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Final

@@ -13,8 +13,6 @@ The network carries Raft connections (`asyncio_transport.py`), snapshot transfer
 (`streams.py`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -5,8 +5,6 @@ prevented: the two nodes that boot first form a quorum, and neither has the last
 shows that they were committed.
 """
 
-from __future__ import annotations
-
 import random
 from itertools import cycle
 from typing import Any

@@ -4,8 +4,6 @@ The model checks the responses to reads of history. A node may refuse such a rea
 versions that it must retain.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterable
 from datetime import datetime

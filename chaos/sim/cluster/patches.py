@@ -1,7 +1,5 @@
 """Temporarily replaces attributes of the product, to plant bugs, inject faults and scale down sizes."""
 
-from __future__ import annotations
-
 from types import TracebackType
 from typing import Any, Final
 

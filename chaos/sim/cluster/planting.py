@@ -1,7 +1,5 @@
 """Declares planted bugs, with the fault mixes and scenario overrides that expose them quickly."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import ExitStack
 from typing import Any, Final, NamedTuple

@@ -4,8 +4,6 @@ A plant is a patch that lasts for one run and needs no support from the product.
 takes to detect each plant, and which rule it violates.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from lastgood_server.chaos.sim.cluster import (  # noqa: F401 - importing these registers their plants

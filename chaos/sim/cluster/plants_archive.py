@@ -4,8 +4,6 @@
 its function. The weights and overrides steer a run towards the bug.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final
 

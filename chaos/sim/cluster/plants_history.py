@@ -7,8 +7,6 @@ its function. The weights and overrides steer a run towards the bug. The group "
 on membership changes, which a simulated *operator* makes.
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from typing import Any, Final

@@ -6,8 +6,6 @@ Each docstring describes the faulty behaviour.
 its function. The weights and overrides steer a run towards the bug.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

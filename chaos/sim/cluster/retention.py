@@ -1,7 +1,5 @@
 """Checks what the bounded tables of authors and events evict, against the rules of docs/internals/bounds.md."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from typing import Final

@@ -7,8 +7,6 @@ Clients are generators of the type `Wait` (see workload.py). `Seen` is a client'
 sends a request with retries. `checker.truth` is the reference model, and `checker.bad` records a violation.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, Final

@@ -3,8 +3,6 @@
 An *incarnation* identifies a data directory, so a member whose disk is replaced gets a new one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Set
 from typing import TYPE_CHECKING
 

@@ -3,8 +3,6 @@
 The package docstring defines the kinds of runs and the other terms of the simulation.
 """
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass, replace
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Parses seeds on the command line, and fixes Python's hash seed so that runs are reproducible."""
 
-from __future__ import annotations
-
 import os
 import sys
 

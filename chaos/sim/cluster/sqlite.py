@@ -3,8 +3,6 @@
 Exactly the committed rows survive a crash. They are certain to survive a power cut only with `synchronous=FULL`.
 """
 
-from __future__ import annotations
-
 import posixpath
 import sqlite3
 from contextlib import closing

@@ -5,8 +5,6 @@ transfer must report the cause, and the other nodes must not retain anything for
 finish.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Container
 from dataclasses import replace

@@ -5,8 +5,6 @@ writes and syncs its data without touching the previous data. It then writes its
 so a crash leaves either the old or the new checkpoint. Both stores pass tests/contract/test_checkpoint_store.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from struct import Struct
 from typing import Final

@@ -3,8 +3,6 @@
 A trial advances the virtual time until it has a result. `Scenario.trials` selects trials by their method names.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final

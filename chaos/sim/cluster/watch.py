@@ -1,7 +1,5 @@
 """Defines the callbacks through which the checker observes simulated nodes. Observing must not change a run."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:

@@ -7,8 +7,6 @@ for the linearizability checker (`judge.py`).
 `Wait` is the type of such a generator, and `Seen` is the clients' view of a space.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final

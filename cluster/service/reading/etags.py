@@ -1,7 +1,5 @@
 """Formats and compares ETags: `"<uid>-<epoch>-<lvc>"` for a version of a space, and `"<root>"` for a snapshot."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

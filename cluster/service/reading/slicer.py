@@ -6,8 +6,6 @@ and sends heartbeats. See node/reads/long_reads.py.
 Each *lane* of requests has its own slots, so a crowd in one lane cannot hold up the others (admission.py).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine, Iterator
 from typing import Any, Final

@@ -7,8 +7,6 @@ Clients with the same target share one response. Only a few responses are sent i
 because consensus needs the loop too. Changes are not queued: a slow client gets the newest state.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter, deque
 from collections.abc import Callable, Collection

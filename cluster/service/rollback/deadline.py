@@ -1,11 +1,9 @@
 """Limits the time that the report of a rollback may delay its response, and decides which errors end a report."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from lastgood_server.cluster.answer import ProblemError
 from lastgood_server.cluster.service.admission import current_admission
@@ -14,8 +12,6 @@ from lastgood_server.wal.checks import Corrupt
 
 REPORT_S_MAX: Final = 1.0
 STORAGE_ERRORS: Final = (Corrupt, LocalCorruption, RepairableCorruption, RottenPage, OSError)
-
-T = TypeVar("T")
 
 
 class ReportDeadline:
@@ -43,7 +39,7 @@ class ReportDeadline:
             if self.until_s is None:
                 raise  # this also starts the repair of corrupt data
 
-    async def read(self, start_read: Callable[[], Coroutine[Any, Any, T]]) -> T:
+    async def read[T](self, start_read: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Returns the result of a read, or raises ProblemError at the deadline.
 
         A late read is abandoned but not cancelled, because it may be writing pending changes to the archive.

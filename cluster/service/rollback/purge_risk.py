@@ -1,7 +1,5 @@
 """Tells whether full disks would make the leader purge the spaces that a rollback deletes."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Final
 

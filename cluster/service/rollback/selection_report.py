@@ -3,8 +3,6 @@
 The lookups run before the rollback is committed, because it can delete the spaces and snapshots that they examine.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from typing import Final, NamedTuple

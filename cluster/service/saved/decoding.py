@@ -1,7 +1,5 @@
 """Decodes saved states in sandboxed processes, within a memory budget. Short tasks never wait for long ones."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import AsyncIterator

@@ -4,11 +4,9 @@ A text is found only by the uid and the ETag of a version that the request has a
 outdated. Texts are removed early only to free memory, to forget erased data, and if the node's state was wrong.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from dataclasses import dataclass
-from typing import Final, TypeAlias
+from typing import Final
 
 from lastgood_server.node.log.results import EventRecord
 from lastgood_server.node.reads.pinned import PinnedVersion
@@ -23,7 +21,7 @@ BULK_EVENTS: Final = frozenset(
     {"spaces.purged", "spaces.rolled_back", "spaces.snapshot_removed", "update.aborted", "update.expired"}
 )
 
-Key: TypeAlias = tuple[str, bool]  # the name of a space, and whether the text is that of a snapshot
+Key = tuple[str, bool]  # the name of a space, and whether the text is that of a snapshot
 
 
 @dataclass(slots=True)

@@ -4,8 +4,6 @@ The leader responds to a save a few milliseconds before it announces the commit.
 find the follower's own state outdated, and need another round trip.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from typing import Final
 

@@ -4,19 +4,16 @@ A task would cost several iterations of the event loop for each save, and its re
 all responses of a log entry together.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine, Generator
-from typing import Any, TypeAlias, TypeVar
+from typing import Any
 
 from lastgood_server.cluster.answer import Answer, ProblemError, Reply
 
-T = TypeVar("T")
-Wait: TypeAlias = Callable[[Callable[[Any], None], Reply], object]
+type Wait = Callable[[Callable[[Any], None], Reply], object]
 """What a generator yields. It is called with `resume` and `fail`, and calls one of them once, immediately or later.
 `resume(value)` makes the `yield` return the value, and `fail(response)` makes it raise ProblemError."""
-Steps: TypeAlias = Generator[Wait, Any, T]
-StartHandlerTask: TypeAlias = Callable[[str, Coroutine[Any, Any, None], Reply], object]
+type Steps[T] = Generator[Wait, Any, T]
+type StartHandlerTask = Callable[[str, Coroutine[Any, Any, None], Reply], object]
 """Runs the coroutine of an operation in a task, and replies with the error if it raises one."""
 
 

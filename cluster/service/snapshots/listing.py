@@ -4,8 +4,6 @@ A cursor is a position in the order of names and snapshot IDs. It is valid on ev
 has been deleted.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from functools import partial

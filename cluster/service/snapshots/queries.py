@@ -3,8 +3,6 @@
 The *root* of a snapshot is the Merkle root of its pages.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 

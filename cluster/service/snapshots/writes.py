@@ -1,7 +1,5 @@
 """Takes, deletes and pins snapshots. The leader submits each of these requests as one log operation."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

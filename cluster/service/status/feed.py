@@ -5,8 +5,6 @@ because consensus needs the event loop too. Events are not queued per reader: a 
 events gets the error `gone`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict, deque
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Records the latency and outcome of each requested snapshot and rollback in the metrics."""
 
-from __future__ import annotations
-
 from time import perf_counter
 from typing import Final
 

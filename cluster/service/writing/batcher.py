@@ -9,8 +9,6 @@ duration of recent batches. With only the byte limit, every request would succee
 of the oldest operation, seconds of work would be admitted before that operation became overdue.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ spaces has changed. A space that is in an open update stays writable, so that it
 of it is opened.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Final
 

@@ -9,8 +9,6 @@ A *stage* holds the parts of one transaction (staging.py). A stage that belongs 
 refusal or the failure of a node, will never be committed. Its parts are dropped through the log.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

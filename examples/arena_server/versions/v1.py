@@ -1,7 +1,5 @@
 """The initial version: players walk around and rob each other."""
 
-from __future__ import annotations
-
 from examples.arena_server import world
 from examples.arena_server.world import Directions
 

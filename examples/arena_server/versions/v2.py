@@ -1,7 +1,5 @@
 """Good: a player who was robbed gets a shield for one second."""
 
-from __future__ import annotations
-
 from examples.arena_server import world
 from examples.arena_server.versions import v1
 from examples.arena_server.world import Directions

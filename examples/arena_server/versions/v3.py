@@ -1,7 +1,5 @@
 """Bad: raises in the middle of a tick."""
 
-from __future__ import annotations
-
 from itertools import count
 
 from examples.arena_server import world

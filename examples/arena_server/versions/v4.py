@@ -1,7 +1,5 @@
 """Bad: makes gold out of nothing, without an error."""
 
-from __future__ import annotations
-
 from itertools import count
 
 from examples.arena_server import world

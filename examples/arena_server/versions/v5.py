@@ -1,7 +1,5 @@
 """Bad: a tick does not end."""
 
-from __future__ import annotations
-
 from itertools import count
 
 from examples.arena_server import world

@@ -1,7 +1,5 @@
 """Bad: its migration fails half way."""
 
-from __future__ import annotations
-
 from examples.arena_server import world
 from examples.arena_server.versions.v2 import invariant as invariant
 from examples.arena_server.versions.v2 import tick as tick

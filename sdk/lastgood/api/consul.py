@@ -4,8 +4,6 @@ As in Consul, flags such as `recurse` are strings whose presence enables them, s
 are plain text.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import msgspec

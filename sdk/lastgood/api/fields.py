@@ -3,15 +3,13 @@
 `operation.py` defines the base classes (`Question` is a read) and `reach`, the access of restricted tokens.
 """
 
-from __future__ import annotations
-
-from typing import Annotated, Literal, TypeAlias
+from typing import Annotated, Literal
 
 from msgspec import UNSET, Meta, Struct, UnsetType
 
 from lastgood.api.operation import Moment, Question, Role, SpacePrefix, operation
 
-Baseline: TypeAlias = Literal["versions", "authors", "earlier", "none"]
+Baseline = Literal["versions", "authors", "earlier", "none"]
 
 
 class FieldExample(Struct, frozen=True):

@@ -1,7 +1,5 @@
 """The fleet definitions that nodes and clients share, including how to recognize that a cluster belongs to a fleet."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec
@@ -28,6 +26,6 @@ def is_fleet_map(value: bytes | None) -> bool:
     """
     try:
         outline = msgspec.json.decode(value or b"", type=_MapOutline)
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+    except msgspec.MsgspecError, UnicodeDecodeError, RecursionError:
         return False
     return len(outline.shares) == SHARES and set(outline.shares) <= outline.clusters.keys()

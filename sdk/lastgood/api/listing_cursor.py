@@ -4,8 +4,6 @@ The first page resolves the moment, and the cursor carries the result to the oth
 same moment on any node, even if the time was relative or the label has been reassigned.
 """
 
-from __future__ import annotations
-
 import enum
 import re
 from typing import Final, NamedTuple

@@ -4,8 +4,6 @@ Fields that mean the same everywhere are described here. A struct can add or ove
 with a paragraph of `name: meaning` lines.
 """
 
-from __future__ import annotations
-
 import inspect
 import re
 from typing import Final

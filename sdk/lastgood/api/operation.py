@@ -13,15 +13,13 @@ The base classes of requests are `Question` (a read), `Nothing` (no fields), `Se
 safely), `Signed` (a change whose events name its author) and `Accountable` (one that is also logged).
 """
 
-from __future__ import annotations
-
 import enum
 import re
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import cached_property
 from types import UnionType
-from typing import Annotated, Any, ClassVar, Final, Literal, TypeVar, get_args, get_origin
+from typing import Annotated, Any, ClassVar, Final, Literal, get_args, get_origin
 
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
@@ -131,7 +129,6 @@ Content = Literal["json", "value", "consul", "bytes", "text", "events", "nothing
 #   translated  The request is translated into other requests, which are checked instead.
 #   closed      It is denied, as is any operation that declares no `reach`.
 Reaches = Literal["anyone", "named", "update", "filtered", "translated", "closed"]
-R = TypeVar("R", bound="type[Request]")
 
 
 def one_of(*values: str) -> Meta:
@@ -325,7 +322,7 @@ OPERATIONS: Final[list[Operation]] = []
 """All declared operations. The list is complete once `lastgood.api` has been imported."""
 
 
-def operation(
+def operation[R: type[Request]](
     method: str,
     path: str,
     role: Role,

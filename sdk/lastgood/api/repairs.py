@@ -1,7 +1,5 @@
 """The undo of a repair, for clients that cannot run `lastgood.repair` themselves."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from msgspec import Meta, Struct, field

@@ -3,8 +3,6 @@
 `operation.py` defines the base classes (`Question` is a read) and `reach`, the access of restricted tokens.
 """
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from msgspec import Meta, Struct, field

@@ -4,8 +4,6 @@ It must never change, or users would be sent back to versions that they have alr
 NGINX's `split_clients`, so that both choose the same version for a user.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 from functools import lru_cache

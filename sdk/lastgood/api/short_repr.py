@@ -1,7 +1,5 @@
 """Formats a result for a prompt or a log. All of its fields would bury the few that say what happened."""
 
-from __future__ import annotations
-
 from typing import Final
 
 COLLECTION_CHARS_MAX: Final = 80

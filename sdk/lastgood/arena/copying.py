@@ -4,8 +4,6 @@ A *frame* stores one saved copy of a page, and a *table* maps the pages of a sna
 `history.py`).
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import numpy as np

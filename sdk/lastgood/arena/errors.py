@@ -1,7 +1,5 @@
 """The exceptions of arenas. Commits and loads can also raise those in `lastgood.errors`."""
 
-from __future__ import annotations
-
 from lastgood.errors import LastgoodError
 
 

@@ -6,8 +6,6 @@ written. In every uncertain case (a fault in another thread, an unsampled fault,
 the caller must scan all pages. The constants are from `linux/perf_event.h`.
 """
 
-from __future__ import annotations
-
 import ctypes
 import mmap
 import os

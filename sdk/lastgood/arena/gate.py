@@ -1,7 +1,5 @@
 """The lock that keeps an arena's snapshots and rollbacks out of the `steady()` blocks of its threads."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -9,8 +9,6 @@ Invariant: every frame of the ring belongs either to the table or to exactly one
 contains zeros and is shared by all pages that were never written.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass

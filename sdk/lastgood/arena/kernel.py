@@ -10,8 +10,6 @@ A scan returns *runs* of adjacent pages. Each run has three words: start address
 are from `linux/userfaultfd.h` and `linux/fs.h`.
 """
 
-from __future__ import annotations
-
 import ctypes
 import fcntl
 import mmap

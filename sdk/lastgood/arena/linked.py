@@ -8,8 +8,6 @@ See `history.py` for frames, tables and the ring. The names of the public method
 released interface.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Container
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ A frame that is in use is never overwritten. Frame 0 contains zeros and represen
 The most recently freed frame is reused first, so the file's disk space grows only to the peak usage.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 from collections.abc import Sequence

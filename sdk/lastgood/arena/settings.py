@@ -1,7 +1,5 @@
 """The settings of an arena, which are validated together before any file is opened."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import dataclass
 from typing import Final

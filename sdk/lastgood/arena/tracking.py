@@ -4,8 +4,6 @@ With either tracker, a write that precedes a call of `take_written` is reported 
 concurrent write is reported by that call or the next. Comparing does not report a page whose bytes are unchanged.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from typing import Literal, Protocol

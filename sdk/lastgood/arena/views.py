@@ -1,7 +1,5 @@
 """Typed views of an arena's bytes, without copies."""
 
-from __future__ import annotations
-
 import mmap
 import struct
 from math import prod

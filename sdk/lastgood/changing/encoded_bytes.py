@@ -4,8 +4,6 @@ Pydantic returns a serializer's text as bytes, which would be encoded a second t
 bytes remain bytes, which these readers see as standard base64, unless their field is stored in another form.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from base64 import urlsafe_b64encode
 from collections import deque

@@ -1,7 +1,5 @@
 """Keeps the optional escapes of stored JSON. Libraries differ in them, and normalizing them would rewrite the state."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -7,8 +7,6 @@ A placeholder cannot detect a comparison with `is`, so a default of None, a Bool
 of such a field is refused when the state is saved (`rebuilding.py`).
 """
 
-from __future__ import annotations
-
 import logging
 from dataclasses import dataclass
 from enum import Enum

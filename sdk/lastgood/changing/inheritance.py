@@ -8,14 +8,12 @@ An *undeclared* field is stored, but missing from the caller's class. An `Origin
 fields (`origins.py`). A *step* is the last element of a path: a field name, a key or an index.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import logging
 from bisect import bisect
 from collections import defaultdict, deque
 from collections.abc import Callable, Hashable, Iterator
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 from msgspec import inspect
 
@@ -29,7 +27,7 @@ from lastgood.once import is_first_time
 _log: Final = logging.getLogger("lastgood.change")
 _NOT_LOADED: Final[Path] = (MISSING,)  # the loaded path of a new object that replaces nothing
 
-Traits: TypeAlias = Callable[[Any, Any, Origin | None], list[Hashable]]
+type Traits = Callable[[Any, Any, Origin | None], list[Hashable]]
 """Returns the keys by which an object is matched, given its type node, the object, and its origin if it was loaded."""
 
 

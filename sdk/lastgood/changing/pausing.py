@@ -3,8 +3,6 @@
 A pause only improves the chance of success. The save remains conditional, so correctness does not depend on it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
@@ -66,5 +64,5 @@ class WriterPause:
             await self._send(PauseWrites(space=name, tx_id=self._tx_id, seconds=duration_s, replace=False))
         except Refused:
             self.paused_names.discard(name)
-        except (LastgoodError, RuntimeError):  # there was no response, or the client is closed
+        except LastgoodError, RuntimeError:  # there was no response, or the client is closed
             pass

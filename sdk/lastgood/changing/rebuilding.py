@@ -4,8 +4,6 @@ An *undeclared* field is stored, but missing from the caller's class. `origins.p
 is loaded.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections import deque
 from collections.abc import Collection

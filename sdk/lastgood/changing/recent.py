@@ -1,9 +1,7 @@
 """Caches the large states that `change` has saved, so that the next call only has to confirm their version."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from lastgood.answers import Read
 from lastgood.memento.placing import STATE_HEADER, StateLayout
@@ -15,7 +13,7 @@ CONFIRMATION_BYTES: Final = STATE_HEADER.size  # the fixed header, which ends wi
 ENTRY_BYTES: Final = 1024
 RUN_BYTES: Final = 128  # for each contiguous range of bytes in a layout
 
-Version: TypeAlias = tuple[int | None, int | None, int | None]  # uid, epoch, LVC
+type Version = tuple[int | None, int | None, int | None]  # uid, epoch, LVC
 
 
 class _Entry(NamedTuple):

@@ -4,8 +4,6 @@ Pydantic reads many forms of one value, such as text for bytes or seconds for a 
 readers of the state may not understand that one.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import sys
 from functools import lru_cache
@@ -59,5 +57,5 @@ def _adapter_of(cls: Any, attribute: str) -> Any:
         return None
     try:
         return sys.modules["pydantic"].TypeAdapter(field.rebuild_annotation(), config=cls.model_config)
-    except (TypeError, NameError, RuntimeError):  # such as a TypedDict, which has its own configuration
+    except TypeError, NameError, RuntimeError:  # such as a TypedDict, which has its own configuration
         return None

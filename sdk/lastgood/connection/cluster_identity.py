@@ -1,7 +1,5 @@
 """Checks that every node to which a client connects belongs to the same cluster, or to its successor."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import aiohttp

@@ -1,18 +1,16 @@
 """Sends a client's token to its endpoints, and keeps it from all other hosts and from error messages."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Container, Iterable, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Final, TypeAlias
+from typing import Final
 
 import aiohttp
 
 from lastgood.connection.endpoints import origin_of
 
-Token: TypeAlias = str | Path | Callable[[], str]
+type Token = str | Path | Callable[[], str]
 
 # What `lastgood token new` prints, or another long word that has no directory and no extension.
 _LIKELY_TOKEN: Final = re.compile(r"lg_[\w-]{20,}|(?<![\w./+-])[\w+-]{32,}=*(?![\w./+-])")

@@ -8,8 +8,6 @@ The protocol cannot cancel a request, but a node ends the polls of a connection 
 therefore replaces its connection once many of its polls have been cancelled.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any, Final, Protocol

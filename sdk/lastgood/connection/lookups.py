@@ -5,8 +5,6 @@ thread pool, which it waits for when it ends. Here each name has its own daemon 
 They then get the previous outcome or `LookupPending`, and find the new outcome when they retry.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

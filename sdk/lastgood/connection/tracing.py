@@ -3,8 +3,6 @@
 In a program that does not use OpenTelemetry, this costs one dictionary lookup per call.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from typing import Any

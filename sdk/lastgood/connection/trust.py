@@ -1,12 +1,10 @@
 """Loads the certificate authorities with which a client verifies nodes, and reloads them when they change."""
 
-from __future__ import annotations
-
 import os
 import ssl
-from typing import Final, TypeAlias
+from typing import Final
 
-FileVersion: TypeAlias = tuple[int, int, int] | None
+type FileVersion = tuple[int, int, int] | None
 """A file's inode, size and modification time in nanoseconds, or None if the file is inaccessible."""
 
 _SYSTEM_AUTHORITIES: Final = True

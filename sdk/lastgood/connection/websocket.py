@@ -5,8 +5,6 @@ aiohttp passes each message through a queue, a future and a task, which costs mo
 to aiohttp, which validates them, joins fragments, responds to pings and enforces the limits.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final
 

@@ -4,8 +4,6 @@ Requests go to the stream of the cluster that listed a space. Routing by name co
 where a space of that name may have the same ETag.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Protocol

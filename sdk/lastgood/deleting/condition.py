@@ -4,8 +4,6 @@ Nodes consider `true` different from both `"true"` and `1`, so `active != "true"
 condition is rewritten in the client, because listings must keep that meaning, and so that it works with every release.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Predicts and checks which deleted spaces a cluster retains, so that they can be restored."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from itertools import count
 from typing import Final

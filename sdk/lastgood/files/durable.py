@@ -1,7 +1,5 @@
 """File operations that `os` lacks: complete writes, directory syncs, and disabling copy-on-write on btrfs."""
 
-from __future__ import annotations
-
 import os
 import struct
 from contextlib import suppress

@@ -3,8 +3,6 @@
 `database_copy.py` is that helper, and explains why opening such a file here would release the program's locks.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

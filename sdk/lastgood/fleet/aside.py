@@ -6,10 +6,8 @@ A *step* is a snapshot, rollback or update that spans the fleet (`steps.py`). A 
 operation of a key-value transaction.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 import msgspec
 from msgspec import Struct
@@ -23,7 +21,6 @@ from lastgood.requests import KeyStep
 ASIDE: Final = "fleet/aside/"  # the key prefix of the records
 RECORDS_MAX: Final = 100  # a further record replaces the oldest
 _REASON_CHARS_MAX: Final = 1_000
-T = TypeVar("T")
 
 
 class SetAsideRecord(Struct, frozen=True):
@@ -60,9 +57,9 @@ def decode_set_aside_records(entries: Iterable[KeyEntry]) -> dict[str, SetAsideR
     return {key: record for key, record in records.items() if record is not None}
 
 
-def decode_entry(entry: KeyEntry, value_type: type[T]) -> T | None:
+def decode_entry[T](entry: KeyEntry, value_type: type[T]) -> T | None:
     """Decodes one of the fleet's keys. Returns None if its value is invalid, because any client can write keys."""
     try:
         return msgspec.json.decode(entry.value, type=value_type)
-    except (msgspec.MsgspecError, UnicodeDecodeError):
+    except msgspec.MsgspecError, UnicodeDecodeError:
         return None

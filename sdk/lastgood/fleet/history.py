@@ -5,8 +5,6 @@ the merged history has one. A row is a `Happening`, whose field names are releas
 lists its first few spaces, and `spaces` and `undone` count the affected spaces and the reverted changes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Final, NamedTuple

@@ -6,8 +6,6 @@ An *undo label* names the snapshots that reverse a rollback. A *part* is one clu
 fleet (`steps.py`).
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

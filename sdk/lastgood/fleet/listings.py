@@ -3,8 +3,6 @@
 A *member* is the client of one cluster. `replace(request)` gives each of them its own copy of the request.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterable
 from datetime import UTC, datetime
 from functools import partial

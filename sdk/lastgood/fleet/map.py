@@ -1,7 +1,5 @@
 """The map of a fleet, which lists its clusters and assigns each space to one. All clusters store the same map."""
 
-from __future__ import annotations
-
 import string
 from collections.abc import Mapping
 from typing import Final

@@ -18,8 +18,6 @@ Invariants:
 `Host` awaits these coroutines. `ThreadHost` runs each to completion in the calling thread, where every `await` blocks.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import queue
@@ -30,7 +28,7 @@ from contextlib import AbstractAsyncContextManager, suppress
 from functools import partial
 from pathlib import Path
 from time import monotonic, perf_counter
-from typing import Any, Final, Generic, Protocol, TypeVar
+from typing import Any, Final, Protocol
 from weakref import WeakSet
 
 from lastgood.errors import LastgoodError, StaleEpoch, UpdateRolledBack
@@ -63,8 +61,6 @@ from lastgood.hotswap.swap_machine import Event, ProbationExpired, Step, StepFai
 from lastgood.hotswap.tick_timings import TickTimings
 from lastgood.memento import Codec
 
-G = TypeVar("G")
-T = TypeVar("T")
 NO_STATE: Final[Any] = object()
 HUNG_THREADS_MAX: Final = 4
 GUARD_MARGIN_S: Final = 15.0
@@ -96,7 +92,7 @@ class BackgroundGuard(Protocol):
         """
 
 
-class BaseHost(ABC, Generic[G]):
+class BaseHost[G](ABC):
     """Runs a game and swaps its code. `Host` and `ThreadHost` supply the locks and the means of waiting."""
 
     _new_future: Callable[[], ResultFuture]
@@ -186,7 +182,7 @@ class BaseHost(ABC, Generic[G]):
         """Runs `work` in the background, concurrently with the ticks."""
 
     @abstractmethod
-    async def _run_shielded(self, work: Coroutine[Any, Any, T]) -> T:
+    async def _run_shielded[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Finishes the work even if the caller is cancelled or interrupted. Raises the cancellation afterwards."""
 
     @property

@@ -1,7 +1,5 @@
 """The public types of a swap: its errors, limits, phases and outcome."""
 
-from __future__ import annotations
-
 import traceback
 from dataclasses import dataclass
 from enum import StrEnum

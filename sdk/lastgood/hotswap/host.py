@@ -1,13 +1,11 @@
 """Host: hot swaps in an asyncio service. Ticks and swaps of a host run on one event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from types import TracebackType
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from lastgood.hotswap.base import BaseHost, RolledBack
 from lastgood.hotswap.core import Outcome, Reason
@@ -17,7 +15,6 @@ from lastgood.hotswap.loading import Code
 from lastgood.hotswap.state_sync import WayBack
 from lastgood.hotswap.swap_machine import StepFailed
 
-T = TypeVar("T")
 CLOSE_TIMEOUT_S: Final = 5.0
 Guard = AbstractAsyncContextManager[Any]
 
@@ -199,7 +196,7 @@ class Host(BaseHost[Guard]):
     def _start_background(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
         self._start_request(work)
 
-    async def _run_shielded(self, work: Coroutine[Any, Any, T]) -> T:
+    async def _run_shielded[T](self, work: Coroutine[Any, Any, T]) -> T:
         task = asyncio.ensure_future(work)
         try:
             return await asyncio.shield(task)

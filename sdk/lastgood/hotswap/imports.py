@@ -8,8 +8,6 @@ The *rules* are the module or package that a host swaps (see `loading.py`).
 Imports are read from the source, so those inside functions count too. Libraries are ignored.
 """
 
-from __future__ import annotations
-
 import ast
 import os
 import sys
@@ -238,7 +236,7 @@ def parse_source(text: bytes, attempts_max: int = 5) -> ast.Module:
     """Parses source code. Invalid code counts as empty, because importing it will report the error."""
     try:
         return ast.parse(text)
-    except (SyntaxError, ValueError):
+    except SyntaxError, ValueError:
         return ast.Module([], [])
     except SystemError:
         # Python 3.11.7 intermittently reports a "recursion depth mismatch", probably when two parses overlap.

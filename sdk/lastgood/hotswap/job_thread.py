@@ -1,7 +1,5 @@
 """Runs code that may hang in a separate thread, so that the caller can stop waiting for it."""
 
-from __future__ import annotations
-
 import contextvars
 import ctypes
 import queue

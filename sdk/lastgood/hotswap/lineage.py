@@ -6,8 +6,6 @@ structure that a particular version expects. A *note* is metadata in the header 
 This module owns the format of the note that a host saves with a state. See "Lineage" in docs/internals/format.md.
 """
 
-from __future__ import annotations
-
 import ast
 from collections.abc import Iterable
 from functools import lru_cache

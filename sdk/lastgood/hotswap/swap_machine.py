@@ -10,8 +10,6 @@ it enters `probation`, and `Step.RESTORE` if the swap fails after that.
 During the *probation*, the first ticks of the new version are monitored, and any failure restores the old version.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final

@@ -7,8 +7,6 @@ module, `position` is the index of the incoming version in that list, or None if
 state is the structure that a version expects, and a *doubt* is a reason why the recorded shape may be wrong.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from typing import Final, NamedTuple

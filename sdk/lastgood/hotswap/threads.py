@@ -1,7 +1,5 @@
 """ThreadHost: hot swaps in a service with threads. Any thread may tick or swap; calls are made one at a time."""
 
-from __future__ import annotations
-
 import os
 import threading
 from collections import deque
@@ -9,7 +7,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, contextmanager, suppress
 from types import TracebackType
-from typing import Any, TypeVar
+from typing import Any
 
 from lastgood.hotswap.base import BaseHost, RolledBack
 from lastgood.hotswap.core import Outcome, Reason
@@ -19,7 +17,6 @@ from lastgood.hotswap.loading import Code
 from lastgood.hotswap.state_sync import WayBack
 from lastgood.hotswap.swap_machine import StepFailed
 
-T = TypeVar("T")
 Guard = AbstractContextManager[Any]
 
 
@@ -187,7 +184,7 @@ class ThreadHost(BaseHost[Guard]):
         thread.start(lambda: _run_blocking(work()), _ThreadFuture().set)
         thread.close()
 
-    async def _run_shielded(self, work: Coroutine[Any, Any, T]) -> T:
+    async def _run_shielded[T](self, work: Coroutine[Any, Any, T]) -> T:
         thread = JobThread("lastgood-swap")
         future = _ThreadFuture()
         thread.start(lambda: _run_blocking(work), future.set)
@@ -206,7 +203,7 @@ class ThreadHost(BaseHost[Guard]):
         return value
 
 
-def _run_blocking(work: Coroutine[Any, Any, T]) -> T:
+def _run_blocking[T](work: Coroutine[Any, Any, T]) -> T:
     """Runs a coroutine to completion in this thread. The coroutine may block, but must never suspend."""
     try:
         work.send(None)

@@ -3,8 +3,6 @@
 Speed is judged over many ticks, because a single slow one may be caused by the garbage collector or the machine.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable
 from itertools import pairwise

@@ -8,8 +8,6 @@ A *memento* is a serialized state with its schema and checksum (see `frame.py`).
 their attribute `DESCRIPTOR`.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from functools import lru_cache

@@ -4,8 +4,6 @@ Values are processed in *columns*, which are lists such as one field of all obje
 the work runs in C.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Iterator
 from datetime import UTC, datetime, time, timedelta

@@ -5,8 +5,6 @@ decoded copy of the state. *Excluded fields* are those that the codec does not s
 over from the original. An object is *shared* if one state refers to it more than once.
 """
 
-from __future__ import annotations
-
 import copy
 from collections import Counter, deque
 from collections.abc import Collection
@@ -253,7 +251,7 @@ def clone_state(state: Any, codec: Codec[Any]) -> Any:
             ):
                 try:
                     copy.deepcopy(child, memo)
-                except (TypeError, copy.Error):
+                except TypeError, copy.Error:
                     memo[id(child)] = child
     return copy.deepcopy(state, memo)
 

@@ -7,8 +7,6 @@ A `node` is msgspec's description of a type, and a `column` is a list of values 
 A `step` is the path suffix that leads to a child, such as `.name` or `[]`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import chain
 from typing import Any, Final

@@ -4,8 +4,6 @@ These searches are slow. They run only if encoding has failed, or if a fast chec
 problem. Throughout, `name` is the path of the root value.
 """
 
-from __future__ import annotations
-
 import _thread
 import asyncio
 import dataclasses
@@ -145,7 +143,7 @@ def _explain_rejection(value: Any) -> str:
     """Says why a value can't be saved, as the end of a sentence that begins with its path."""
     try:
         loaded = msgspec.msgpack.decode(msgspec.msgpack.encode(value))
-    except (TypeError, ValueError, OverflowError, RecursionError, msgspec.MsgspecError):
+    except TypeError, ValueError, OverflowError, RecursionError, msgspec.MsgspecError:
         converter_name = next(
             (name for name in ("tolist", "model_dump", "to_pydatetime") if hasattr(value, name)), None
         )

@@ -1,17 +1,13 @@
 """Decodes and encodes JSON so that every number keeps its exact value, even if a float cannot represent it."""
 
-from __future__ import annotations
-
 import operator
 from collections.abc import Callable
 from decimal import Decimal, InvalidOperation
 from gc import get_referents
 from itertools import repeat
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
-
-T = TypeVar("T")
 
 
 def _comparison(compare: Callable[[Any, Any], bool]) -> Callable[[Number, object], Any]:
@@ -79,7 +75,7 @@ def as_raw(value: Any) -> msgspec.Raw:
     return msgspec.Raw(value.text)
 
 
-def decoder(target_type: type[T]) -> Callable[[bytes], T]:
+def decoder[T](target_type: type[T]) -> Callable[[bytes], T]:
     """Returns a function that decodes JSON as `target_type`. Numbers are exact wherever that type declares `Any`."""
     return msgspec.json.Decoder(target_type, float_hook=parse_number).decode
 
@@ -93,7 +89,7 @@ def encode_if_lossless(value: Any) -> bytes | None:
     try:
         text = encode(value)
         return text if decode(text) == value else None
-    except (msgspec.MsgspecError, TypeError, ValueError, RecursionError):
+    except msgspec.MsgspecError, TypeError, ValueError, RecursionError:
         return None
 
 

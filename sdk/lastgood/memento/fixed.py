@@ -3,13 +3,11 @@
 The payload has a table of its fields, so that other versions find them by name: docs/internals/format.md, "Fixed rows".
 """
 
-from __future__ import annotations
-
 import re
 import struct
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from hashlib import blake2b
-from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
@@ -19,7 +17,6 @@ from lastgood.memento.structs import VersionedCodec
 if TYPE_CHECKING:
     import numpy
 
-R = TypeVar("R")
 
 FIELDS_MAX: Final = 256
 TEXT_BYTES_MAX: Final = 4096
@@ -73,7 +70,7 @@ def _can_hold(field_type: str, value: Any) -> bool:
         return type(value) is bool  # struct would accept any value as true or false
     try:
         struct.pack("<" + _struct_code(field_type), value)
-    except (struct.error, OverflowError, TypeError):
+    except struct.error, OverflowError, TypeError:
         return False
     return True
 
@@ -84,7 +81,7 @@ def _can_widen(old_type: str, new_type: str) -> bool:
     return old_type == new_type or new_type in _WIDER_TYPES.get(old_type, "").split()
 
 
-class _RowsCodec(VersionedCodec, Generic[R]):
+class _RowsCodec[R](VersionedCodec):
     """The base of both codecs, which handles the field table and the differences between versions."""
 
     _kind = Kind.FIXED

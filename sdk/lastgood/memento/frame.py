@@ -5,12 +5,10 @@ a header (the fixed fields and the schema name) and a payload, which only its co
 tests/golden/sdk/memento.bin.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from enum import IntEnum
 from struct import Struct
-from typing import Final, TypeAlias
+from typing import Final
 from zlib import crc32
 
 import msgspec
@@ -30,7 +28,7 @@ MEMENTO_BYTES_MAX: Final = 64 * 1024 * 1024 - 4096
 """The largest memento that fits into one transaction together with a label."""
 _HEADER_CRC_OFFSET: Final = FIXED_HEADER_BYTES - 4
 
-Crc32: TypeAlias = Callable[..., int]  # a function that is compatible with `zlib.crc32`
+type Crc32 = Callable[..., int]  # a function that is compatible with `zlib.crc32`
 
 if FIXED_HEADER.size != FIXED_HEADER_BYTES:
     raise RuntimeError("the fixed header of a memento must have 48 bytes, as in docs/internals/format.md")

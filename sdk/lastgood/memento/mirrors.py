@@ -3,8 +3,6 @@
 A class without excluded fields, including those of nested types, is its own mirror and needs no conversion.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import types
 import typing

@@ -5,8 +5,6 @@ recomputing a total. Its change is saved if a second validation changes nothing 
 loses is just as stable, so each changed field must also have reached the validation intact.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from datetime import date, datetime, time, timedelta
 from enum import Enum

@@ -1,7 +1,5 @@
 """Warns of pydantic models whose data may change silently. Each warning is logged once per class and field."""
 
-from __future__ import annotations
-
 import logging
 from decimal import Decimal
 from gc import get_referents

@@ -4,8 +4,6 @@ A model is stored as a map of the names that its validation reads. A *node* is m
 `change` needs to pair each loaded object with its stored fields.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import sys
 import types

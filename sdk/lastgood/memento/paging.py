@@ -4,8 +4,6 @@ Each page holds one *piece* of the payload, and may be partly empty. A piece who
 keeps its page, even if it has shifted. Throughout, `old` and `new` are the payloads before and after a save.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 

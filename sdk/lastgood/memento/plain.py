@@ -4,8 +4,6 @@ Msgpack lacks sets, Decimals and integers of more than 64 bits, among others. Su
 extension that contains a type name and the parts of the value.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
@@ -54,7 +52,7 @@ def pack_plain(value: Any, name: str, *, exact: bool = False, deferred_checks: D
                 is_native_msgpack = True
             else:
                 is_native_msgpack = any(_check_round_trip(value, exact))
-        except (TypeError, OverflowError):
+        except TypeError, OverflowError:
             is_native_msgpack = False
         if not is_native_msgpack:
             extended_value = _with_extensions(value, reject, exact)
@@ -130,7 +128,7 @@ def _are_numbers(column: list[Any]) -> bool:
     """
     try:
         return type(column[0]) in (int, float) and not get_referents(*column) and type(sum(column)) in (int, float)
-    except (TypeError, ArithmeticError):
+    except TypeError, ArithmeticError:
         return False
 
 
@@ -193,7 +191,7 @@ def _build_datetime(parts: tuple[str, int, str | None]) -> datetime:
     offset = fixed_offset_time.utcoffset()
     try:
         zoned_time = fixed_offset_time.replace(tzinfo=ZoneInfo(zone_name))
-    except (LookupError, OSError, ValueError):  # the zone is unknown, or this process may not open files
+    except LookupError, OSError, ValueError:  # the zone is unknown, or this process may not open files
         return fixed_offset_time.replace(tzinfo=timezone(offset or timedelta(), zone_name), fold=0)
     # If the zone's rules have changed since the save, the instant is preserved and the local time changes.
     return zoned_time if zoned_time.utcoffset() == offset else fixed_offset_time.astimezone(zoned_time.tzinfo)

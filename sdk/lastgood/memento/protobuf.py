@@ -3,18 +3,15 @@
 The payload has a table of its fields' types, which protobuf's own bytes lack: docs/internals/format.md, "Protobuf".
 """
 
-from __future__ import annotations
-
 import struct
 from hashlib import blake2b
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 import msgspec
 
 from lastgood.memento.frame import FINGERPRINT_BYTES, DamagedMemento, Incompatible, Kind, Memento, Unsavable
 from lastgood.memento.structs import VersionedCodec
 
-M = TypeVar("M")
 # Fields of one message by number: (type, repeated, index of the inner message in the table, or -1).
 Fields = dict[int, tuple[str, bool, int]]
 
@@ -30,7 +27,7 @@ _WIDER_TYPES: Final = {
 }  # fmt: skip
 
 
-class ProtobufCodec(VersionedCodec, Generic[M]):
+class ProtobufCodec[M](VersionedCodec):
     """Codec for protobuf messages, which identifies fields by number. Requires `lastgood[protobuf]`.
 
     Unknown fields of a newer memento are kept and written again. If a field's number now has another type, protobuf

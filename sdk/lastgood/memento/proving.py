@@ -4,8 +4,6 @@ This is five times as fast as decoding, and works for most classes. Objects for 
 compared (`comparison.py`). Values are processed in *columns*, which are lists of values with the same declared type.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable, Iterator
 from datetime import UTC, date, datetime
@@ -15,7 +13,7 @@ from gc import get_referents
 from itertools import chain, groupby
 from operator import attrgetter
 from types import NoneType
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 from uuid import UUID
 
 from msgspec import inspect
@@ -25,8 +23,8 @@ from lastgood.memento.comparison import DEPTH_MAX
 COLUMN_VALUES_MAX: Final = 4_096  # the number of objects whose children are extracted together
 VALUES_PER_STEP: Final = 16_384  # checking this many between two yields takes less than a millisecond
 FLOAT_INT_MAX: Final = 2**53  # a float represents every integer up to this one exactly
-Column: TypeAlias = list[Any]
-Extractor: TypeAlias = Callable[[Column], Column]
+type Column = list[Any]
+type Extractor = Callable[[Column], Column]
 
 
 class RoundTripProof:
@@ -173,7 +171,7 @@ def prove_round_trip(value: Any, proof: RoundTripProof) -> Iterator[bool | None]
             yield None
         try:
             column = extract(parents)
-        except (AttributeError, TypeError):  # a field was deleted, or a dict has a key that is not a string
+        except AttributeError, TypeError:  # a field was deleted, or a dict has a key that is not a string
             yield False
             return
         values_since_yield += len(column)

@@ -3,8 +3,6 @@
 msgspec decodes them as ordinary dataclasses. It runs no validation, and takes a `Field(...)` for the default itself.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import logging
 from datetime import date, datetime, time, timedelta

@@ -3,8 +3,6 @@
 A `node` is msgspec's description of a type (`msgspec.inspect`). Schemas identify classes by their fields.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 import typing

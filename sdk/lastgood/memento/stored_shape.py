@@ -6,8 +6,6 @@ A *memento* is a serialized state (`frame.py`). A *mirror* is a generated class 
 (`mirrors.py`).
 """
 
-from __future__ import annotations
-
 import dataclasses
 from contextlib import suppress
 from datetime import date, datetime, time, timedelta
@@ -96,7 +94,7 @@ class _StoredShapeDecoder:
             return self._read_object(value, node)
         if isinstance(value, list):
             if isinstance(node, inspect.TupleType) and len(value) == len(node.item_types):
-                return tuple(map(self.read, value, node.item_types))
+                return tuple(map(self.read, value, node.item_types, strict=False))
             items = [self.read(item, getattr(node, "item_type", None)) for item in value]
             with suppress(TypeError):
                 collection = COLLECTION_TYPES.get(type(node), list)(items)

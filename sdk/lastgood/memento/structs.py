@@ -4,12 +4,10 @@ A codec serializes a state as a *memento* (`frame.py`). It saves a class with ex
 that lacks them (`mirrors.py`). A *proof* shows without decoding that a state would be restored exactly (`proving.py`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from copy import copy
-from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, Protocol, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Protocol
 
 import msgspec
 
@@ -32,13 +30,12 @@ from lastgood.names import ensure_list
 if TYPE_CHECKING:
     from lastgood.state_types import TypeExpression
 
-S = TypeVar("S")
-DeferredChecks: TypeAlias = list[Iterator[bool | None]]
+type DeferredChecks = list[Iterator[bool | None]]
 """Checks that the caller runs incrementally. Each yields None between its steps, and True if it succeeds."""
 DEFERRED_CHECK_BYTES_MIN: Final = 256 << 10  # checking a payload of this size takes milliseconds
 
 
-class Codec(Protocol[S]):
+class Codec[S](Protocol):
     """Turns a state into a memento and back. Any object with these two methods is a codec.
 
     `pack` raises Unsavable and `unpack` raises Incompatible. Neither modifies its argument.
@@ -138,7 +135,7 @@ def encode_payload(format_module: Any, value: Any, name: str) -> bytes:
     return payload
 
 
-class _TypedCodec(VersionedCodec, Generic[S]):
+class _TypedCodec[S](VersionedCodec):
     """The base of StructCodec and JsonCodec, which differ only in their format."""
 
     _format: ClassVar[Any]
@@ -275,7 +272,7 @@ class _TypedCodec(VersionedCodec, Generic[S]):
         return str(error).replace("`$", f"`{self.name}")
 
 
-def without_round_trip_check(codec: Codec[S]) -> Codec[S]:
+def without_round_trip_check[S](codec: Codec[S]) -> Codec[S]:
     """Returns a copy of a typed codec that skips the slow round-trip check. Other codecs are returned unchanged."""
     if not isinstance(codec, _TypedCodec):
         return codec
@@ -284,7 +281,7 @@ def without_round_trip_check(codec: Codec[S]) -> Codec[S]:
     return unchecked_codec
 
 
-class StructCodec(_TypedCodec[S]):
+class StructCodec[S](_TypedCodec[S]):
     """Saves dataclasses and msgspec Structs as msgpack: compact, fast, fields by name.
 
     Newer code reads old mementos and older code new ones. Fields may be added with a default, removed, renamed
@@ -303,7 +300,7 @@ class StructCodec(_TypedCodec[S]):
     _format: ClassVar[Any] = msgspec.msgpack
 
 
-class JsonCodec(_TypedCodec[S]):
+class JsonCodec[S](_TypedCodec[S]):
     """Saves as StructCodec does, but in JSON: larger and slower, readable by any tool. Refuses NaN, infinity and bytes.
 
     >>> codec = lastgood.JsonCodec(dict[str, int], name="scores", version=1)

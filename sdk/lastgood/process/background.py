@@ -1,12 +1,8 @@
 """Background tasks of a client, which continue even if the caller that waits for them is cancelled."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
 class BackgroundTasks:
@@ -15,14 +11,14 @@ class BackgroundTasks:
     def __init__(self) -> None:
         self._tasks: set[asyncio.Task[Any]] = set()
 
-    def start(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    def start[T](self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Runs `work` in a new task. Any exception is discarded unless the task is awaited."""
         task = asyncio.get_running_loop().create_task(work)
         self._tasks.add(task)  # the loop holds its tasks weakly
         task.add_done_callback(self._on_task_done)
         return task
 
-    async def wait_for(self, work: Coroutine[Any, Any, T]) -> T:
+    async def wait_for[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Runs `work` and returns its result. The work continues if this call is cancelled."""
         return await asyncio.shield(self.start(work))
 

@@ -5,8 +5,6 @@ held. A child that outlives its parent would therefore keep the parent's guards 
 (`lastgood.arena`) locked.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import threading

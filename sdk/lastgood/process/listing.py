@@ -1,14 +1,10 @@
 """The result of a finite listing in the asynchronous client, which can be iterated or awaited."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, AsyncIterator, Generator
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
-class AwaitedListing(list[T]):
+class AwaitedListing[T](list[T]):
     """Supports `async for`, because a wrapper for tracing may await every awaitable result before it returns it.
 
     It is saved like a plain list, unlike other subclasses.
@@ -21,14 +17,14 @@ class AwaitedListing(list[T]):
             yield item
 
 
-class Listing(AsyncGenerator[T, None]):
+class Listing[T](AsyncGenerator[T]):
     """Use `async for` to fetch the items page by page, or `await` to get all of them as a list.
 
     >>> [space.name for space in await store.spaces(room.name)] == [room.name]
     True
     """
 
-    def __init__(self, items: AsyncGenerator[T, None]) -> None:
+    def __init__(self, items: AsyncGenerator[T]) -> None:
         self._items = items
         self._was_awaited = False
 

@@ -1,7 +1,5 @@
 """Counts the open clients of this process, to warn a program that connects for each request and never closes."""
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Callable

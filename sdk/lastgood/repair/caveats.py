@@ -1,7 +1,5 @@
 """Warnings about what a repair could not see or did not do. No I/O."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Final
 

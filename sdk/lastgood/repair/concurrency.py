@@ -10,17 +10,15 @@ SPACES_MIN oldest spaces therefore transfer any amount. The others proceed while
 or while the link has just carried a comparable amount in the same direction.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter, deque
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from itertools import islice
 from math import inf
-from typing import Final, Literal, TypeAlias
+from typing import Final, Literal
 
-Direction: TypeAlias = Literal["download", "upload"]
+Direction = Literal["download", "upload"]
 
 SPACES_MIN: Final = 8
 SPACES_MAX: Final = 64

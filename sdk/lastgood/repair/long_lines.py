@@ -3,8 +3,6 @@
 The `steps` are the past states of a space that a repair script receives, and can be much larger than the rest.
 """
 
-from __future__ import annotations
-
 import re
 from itertools import accumulate
 from typing import Final

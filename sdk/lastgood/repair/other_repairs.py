@@ -6,8 +6,6 @@ warning. A change that the state at `since` already contains belongs to an earli
 same name.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import sys
@@ -69,7 +67,7 @@ class OtherRepairs:
                         is_repeated = _would_repeat(entry, old, SavedState(bytes(new)))
                         if is_repeated:
                             await check_not_reverted(space, info, entry)
-            except (Leave, OutsideWindow):  # it may have been reverted, or its outcome is unknown
+            except Leave, OutsideWindow:  # it may have been reverted, or its outcome is unknown
                 is_repeated = False
             if is_repeated:
                 raise Leave(f"the repair {name!r} has already made the same change for this period")
@@ -131,7 +129,7 @@ class OtherRepairs:
             other_record = record.RepairRecord(self._store, name)
             try:
                 await other_record.load_lines(info)
-            except (RepairFailed, NotFound):  # it is not a record, or has just been deleted
+            except RepairFailed, NotFound:  # it is not a record, or has just been deleted
                 continue
             except Forbidden:
                 self._is_forbidden = True

@@ -1,9 +1,6 @@
 """Results and exceptions of a repair."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
-from typing import TypeAlias
 
 from msgspec import Struct
 
@@ -11,7 +8,7 @@ from lastgood.answers import RepairedSpace as RepairedSpace
 from lastgood.api.short_repr import short_repr
 from lastgood.errors import LastgoodError
 
-RepairProgressCallback: TypeAlias = Callable[[str, int, int], object]
+type RepairProgressCallback = Callable[[str, int, int], object]
 """A callback that receives the phase (`checked` or `saved`), the number of spaces that completed it, and the total.
 
 With `step_fields`, the phase can also be `checked with whole steps`.

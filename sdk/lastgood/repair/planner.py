@@ -3,8 +3,6 @@
 Raising `Leave` skips the space. run.py defines the terms.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import partial
 

@@ -3,16 +3,14 @@
 An undo needs this, because the list may have been reordered since the repair.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any, TypeAlias
+from typing import Any
 
 from lastgood.states.fields import is_same, key_as_text
 
-Path: TypeAlias = tuple[str, ...]
-Columns: TypeAlias = dict[Path, dict[int, str]]  # for each field, the text of its value by the index of the item
+Path = tuple[str, ...]
+type Columns = dict[Path, dict[int, str]]  # for each field, the text of its value by the index of the item
 
 
 def are_indexes_reliable(

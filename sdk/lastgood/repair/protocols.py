@@ -1,7 +1,5 @@
 """The parts of `Store` and `Space` that a repair uses."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable
 from datetime import datetime, timedelta
 from typing import Protocol

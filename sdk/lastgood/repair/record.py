@@ -6,15 +6,13 @@ Each save of a space is announced by a `Saving` line, and concluded by `Repaired
 is conditional on the version of the record that this run last saw, so only one of two concurrent runs can continue.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import zlib
 from collections.abc import AsyncIterator
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
-from typing import Annotated, Final, NamedTuple, TypeAlias
+from typing import Annotated, Final, NamedTuple
 
 import msgspec
 from msgspec import Meta, Struct
@@ -82,7 +80,7 @@ class Unchanged(_Line, frozen=True):
     """The save that was announced has not happened, and never will."""
 
 
-Line: TypeAlias = Saving | Repaired | Undone | Unchanged
+Line = Saving | Repaired | Undone | Unchanged
 decode_line: Final = msgspec.json.Decoder(Line).decode
 
 
@@ -118,7 +116,7 @@ def decode_run_summaries(tail: bytes) -> list[RunSummary]:
     rest_of_line, _, _ = remainder.partition(b"\n")
     try:
         runs = msgspec.json.decode(rest_of_line[:-1], type=list[RunSummary])  # without the line's closing brace
-    except (ValueError, RecursionError, msgspec.MsgspecError):
+    except ValueError, RecursionError, msgspec.MsgspecError:
         return []
     return runs[-RUNS_MAX:]
 
@@ -295,7 +293,7 @@ class RepairRecord:
         encoded_lines[-1] = with_runs(encoded_lines[-1], runs[-RUNS_MAX:])
         try:
             self._lvc = (await space.tx([(self._size, header + b"".join(encoded_lines))], if_lvc=self._lvc)).lvc
-        except (Conflict, StaleEpoch):
+        except Conflict, StaleEpoch:
             raise RepairFailed(
                 f"another run of this repair is under way: it has written to {self._space_name}"
             ) from None

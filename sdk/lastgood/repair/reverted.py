@@ -3,8 +3,6 @@
 The exception `Leave` skips the space, and reports it as one that may still need the repair.
 """
 
-from __future__ import annotations
-
 import sys
 from contextlib import suppress
 from typing import Any, Final

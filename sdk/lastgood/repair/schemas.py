@@ -7,8 +7,6 @@ keeps the new version, the codec does not find the field and loads its default.
 `Leave` skips the space.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 

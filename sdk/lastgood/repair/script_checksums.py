@@ -1,7 +1,5 @@
 """Computes the checksum by which a repair recognizes that another repair ran the same script."""
 
-from __future__ import annotations
-
 import inspect
 import os
 import shlex
@@ -21,7 +19,7 @@ def function_checksum(function: Callable[..., Any]) -> int:
         source = inspect.getsource(function)
         variables = inspect.getclosurevars(function)
         defaults = [parameter.default for parameter in inspect.signature(function).parameters.values()]
-    except (OSError, TypeError, ValueError, IndexError, SyntaxError, TokenError):  # the file may have been edited
+    except OSError, TypeError, ValueError, IndexError, SyntaxError, TokenError:  # the file may have been edited
         return UNKNOWN_SCRIPT
     # The order of the global variables can differ between processes.
     global_values = [variables.globals[name] for name in sorted(variables.globals)]

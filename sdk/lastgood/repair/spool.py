@@ -1,14 +1,12 @@
 """Temporary storage for the states that a repair needs between checking and saving a space."""
 
-from __future__ import annotations
-
 import os
 import zlib
 from tempfile import TemporaryFile
-from typing import IO, Final, Protocol, TypeAlias
+from typing import IO, Final, Protocol
 
 FASTEST_LEVEL: Final = 1
-SpoolLocation: TypeAlias = tuple[int, int]  # offset and length
+type SpoolLocation = tuple[int, int]  # offset and length
 
 
 class Compressor(Protocol):

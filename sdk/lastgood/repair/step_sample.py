@@ -3,8 +3,6 @@
 A script that reads an omitted field may fail to notice. It then computes wrong states, or finds nothing to repair.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from typing import Any, Final

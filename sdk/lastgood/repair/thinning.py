@@ -6,8 +6,6 @@ intermediate versions, and retains only occasional states, called *samples*, of 
 The number of saves in a step does not reveal a gap, because saves that leave the state unchanged have no step either.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Final
 

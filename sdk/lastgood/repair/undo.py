@@ -6,8 +6,6 @@ A *counter* is a number from which the user allows the repair's delta to be subt
 the space.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from decimal import Context, Decimal, Inexact

@@ -5,8 +5,6 @@ A range of versions excludes `after_lvc` and includes `last_lvc`.
 Raising `Leave` makes the repair skip the space and report the reason.
 """
 
-from __future__ import annotations
-
 from datetime import datetime
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Puts the costs and caveats of a rollback into words, so that every client shows the same ones."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

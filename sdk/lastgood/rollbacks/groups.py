@@ -5,8 +5,6 @@ is sent, and its idempotency key is derived from the record. A client that resum
 outcome of an interrupted group without executing it again. An undo is another rollback in groups, with its own record.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The keyword arguments of `Store.rollback`, for the overloads that mark its positional prefix as deprecated."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from datetime import datetime, timedelta
 from typing import TypedDict

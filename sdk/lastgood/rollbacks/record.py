@@ -4,8 +4,6 @@ It is JSON in the key `rollbacks/ID`; see "Record of a rollback in groups" in fo
 states. Each write is conditional on the previous one, so only one client at a time can continue a rollback.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Final, Literal
 

@@ -1,7 +1,5 @@
 """Adds up the results of rollbacks of different spaces: those of groups, or of the clusters of a fleet."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from itertools import chain

@@ -5,14 +5,12 @@ shifts the users to a new version gradually (`releases.py`). A space *moves* whe
 version. `steps` are key-value operations, and a `Window` tracks one open update.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shlex
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from msgspec import UNSET, Struct, UnsetType
 
@@ -34,7 +32,6 @@ BUSY_TIMEOUT_S: Final = 30.0  # how long to wait for spaces that are in another 
 BUSY_RETRY_S: Final = 0.2
 BULK_UPDATES_LEVEL: Final = 3  # the feature level from which an update can cover any number of spaces
 HOLDER_TIMEOUT_S: Final = 1.0
-T = TypeVar("T")
 
 
 class TakenBack(Struct, frozen=True):
@@ -75,7 +72,7 @@ async def _guard_route(store: ReleaseClient, service: str) -> AsyncIterator[Wind
     await open_update.finish(None)
 
 
-async def _retry_while_in_update(send: Callable[[], Awaitable[T]]) -> T:
+async def _retry_while_in_update[T](send: Callable[[], Awaitable[T]]) -> T:
     """Retries a request for up to BUSY_TIMEOUT_S while some of its spaces are in another update."""
     loop = asyncio.get_running_loop()
     deadline_s = loop.time() + BUSY_TIMEOUT_S

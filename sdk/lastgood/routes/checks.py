@@ -1,7 +1,5 @@
 """Health checks for a version that is being released, based on a function, a URL or a Prometheus query."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass

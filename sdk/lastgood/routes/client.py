@@ -4,8 +4,6 @@ A *route* assigns each user of a service to a *version*, which here is a build o
 in keys (`key_layout.py`): `Found` is a listing of them, and `steps` are key-value operations.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence

@@ -10,8 +10,6 @@ The last two are separate keys because older clients reject rules with unknown m
 A *route* assigns each user of a service to a *version*, which here is a build of that service, not an LVC.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final, NamedTuple
 

@@ -3,8 +3,6 @@
 `rules.py` defines cohorts and weights. A weight is measured in *parts* of 0.01 %, and `PARTS` is 100 %.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Final

@@ -1,7 +1,5 @@
 """The parts of `Store`, `Routes` and `Fleet` that releases and other changes of a route use."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable
 from typing import Protocol
 

@@ -12,8 +12,6 @@ before its release. A `Window` tracks the update, and its `known` is the update'
 method of `Store`, which is why its first parameter is `self`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
@@ -279,7 +277,7 @@ class _Rollout:
             try:
                 await self._extend_update(rules, space_prefix or "", progress.percent, steps, reason)
                 break
-            except (UpdateInProgress, Conflict, NotFound):  # also when the route or the list of spaces has changed
+            except UpdateInProgress, Conflict, NotFound:  # also when the route or the list of spaces has changed
                 if loop.time() > deadline_s or await self._update.ends_within(BUSY_RETRY_S):
                     raise
         self._rules = rules

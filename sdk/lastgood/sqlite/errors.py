@@ -1,7 +1,5 @@
 """Translates the errors of the cluster into SQLite errors. Callers raise them with the cluster's error as the cause."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """A read-only database file for SQLite that fetches its content in blocks. It never changes, so it needs no locks."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial

@@ -3,8 +3,6 @@
 `playhouse.db_url.connect` accepts URLs such as `lastgood://127.0.0.1:7801/shop.db`.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from peewee import SqliteDatabase

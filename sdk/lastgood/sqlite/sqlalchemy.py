@@ -4,8 +4,6 @@ Several nodes are written as `lastgood://n1,n2,n3:7801/shop.db`, or `?host=n2:78
 The query may have the options in `OPTIONS`, and `cacert=` and `token_file=` as on the command line.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Reads rows whose text values are not valid UTF-8. Some programs store Latin-1, which apsw rejects."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sized
 from itertools import islice
 from typing import Any, NamedTuple

@@ -9,14 +9,12 @@ items by the following evidence, in order of preference:
 4. For the items that remain, equality of the entire item.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from itertools import chain, count, repeat
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 from uuid import UUID
 
 from lastgood.memento.exact import NUMBER_TYPES
@@ -26,9 +24,9 @@ _ID_LIKE_FIELD: Final = re.compile(r"(?:[_-](?i:u?u?id)|[a-z0-9](?:Id|ID|Uid|Uui
 _ID_TYPES: Final = (str, *NUMBER_TYPES, bytes, UUID)
 NAME_CHARS_MAX: Final = 64  # the longest ID that a diff uses to name an item
 
-OldIndexes: TypeAlias = list[int | None]  # the old index of each item, if it has one
+type OldIndexes = list[int | None]  # the old index of each item, if it has one
 # Maps an item's new index to its old index, or to None if the item was added. Ambiguous items have no entry.
-_Pairing: TypeAlias = dict[int, int | None]
+type _Pairing = dict[int, int | None]
 
 
 class Rows(dict[Any, Any]):

@@ -1,7 +1,5 @@
 """The field in which a state counts its migration steps. Saves, hosts, repairs and partial rollbacks read it."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any, Final
 

@@ -3,8 +3,6 @@
 It may contain more than was selected, but never less. The members that `*` selects keep the fields that identify them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Final
 

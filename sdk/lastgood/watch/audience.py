@@ -1,12 +1,8 @@
 """Tracks which clients of a service have received the state that a rollback restored. It performs no I/O."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Hashable
-from typing import Generic, NamedTuple, TypeVar
-
-Client = TypeVar("Client", bound=Hashable)
+from typing import NamedTuple
 
 
 class Resynced(NamedTuple):
@@ -26,7 +22,7 @@ class Resynced(NamedTuple):
         return self.behind == 0
 
 
-class Audience(Generic[Client]):
+class Audience[Client: Hashable]:
     """Tracks the epoch of the state that each client of a service has. A client can be any hashable object.
 
     After a rollback, all clients are behind. The service sends them the state and records their confirmations:

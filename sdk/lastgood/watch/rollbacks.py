@@ -1,7 +1,5 @@
 """Implements `Space.rollbacks`, which detects rollbacks from events and from the epoch of the space."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator
 from typing import Final
@@ -14,7 +12,7 @@ EPOCH_POLL_INTERVAL_S: Final = 15.0  # how often the epoch is checked while no e
 EVENT_GRACE_S: Final = 1.0  # how long to wait for the event of a new epoch before it is considered lost
 
 
-async def follow_rollbacks(space: Handle, last_epoch: int) -> AsyncGenerator[Rollback, None]:
+async def follow_rollbacks(space: Handle, last_epoch: int) -> AsyncGenerator[Rollback]:
     """Yields the rollbacks of a space after `last_epoch`. See `Space.rollbacks`.
 
     All spaces share one ring buffer of events, so a rollback's event may be evicted while this reader is disconnected.

@@ -1,7 +1,5 @@
 """Implements `Store.watch` and `Space.watch`, which report new versions of spaces by long polling."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
@@ -19,7 +17,7 @@ RETRY_DELAY_S: Final = 0.5
 class _FleetWatcher(Protocol):
     """A fleet, which watches all its clusters."""
 
-    def watch(self, prefix: str) -> AsyncGenerator[SpaceVersion, None]: ...
+    def watch(self, prefix: str) -> AsyncGenerator[SpaceVersion]: ...
 
 
 class _Watcher(Client, Protocol):
@@ -43,7 +41,7 @@ async def poll_for_changes(
         index = response.index
 
 
-async def watch(store: _Watcher, space: str | None, prefix: str | None) -> AsyncGenerator[SpaceVersion, None]:
+async def watch(store: _Watcher, space: str | None, prefix: str | None) -> AsyncGenerator[SpaceVersion]:
     """Yields the current versions and then each new one. A prefix covers all clusters of a fleet. See `Store.watch`."""
     reported_versions: dict[str, SpaceVersion] = {}
     index: int | None = None

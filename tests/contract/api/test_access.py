@@ -1,7 +1,5 @@
 """Authentication and authorization over HTTP and WebSocket, including changes to the token table."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """A closed WebSocket is freed without the garbage collector, which rarely examines old objects on a quiet node."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import weakref

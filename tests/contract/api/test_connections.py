@@ -27,7 +27,7 @@ async def answer(reader):
     """Status and body of one answer; (0, b"") when the connection ends without one."""
     try:
         head = await reader.readuntil(b"\r\n\r\n")
-    except (asyncio.IncompleteReadError, ConnectionError):
+    except asyncio.IncompleteReadError, ConnectionError:
         return 0, b""
     fields = dict(line.lower().split(b": ", 1) for line in head.split(b"\r\n")[1:] if line)
     return int(head.split()[1]), await reader.readexactly(int(fields.get(b"content-length", b"0")))

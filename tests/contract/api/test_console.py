@@ -1,7 +1,5 @@
 """Every file of the web console is served, with headers that prevent script injection."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """A token for each role, and the headers that present it."""
 
-from __future__ import annotations
-
 import hashlib
 
 from lastgood_server.cluster.security.tokens import parse_tokens, token_line

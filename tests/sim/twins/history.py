@@ -1,7 +1,5 @@
 """Runs one random history on a node with the default limits and on one with tiny limits, and compares every answer."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import closing

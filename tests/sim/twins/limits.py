@@ -1,7 +1,5 @@
 """The limits on retained data that a seed can make tiny. docs/internals/bounds.md lists those that are not covered."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from random import Random
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """A complete node in the simulation, with the SDK as its client and a wall clock that advances only on request."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager

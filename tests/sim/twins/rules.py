@@ -4,8 +4,6 @@ Each rule takes both answers, and returns the differences that the limited node 
 only what it names: a skipped space does not excuse another space, and an unknown author does not excuse a wrong value.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, Final
 

@@ -4,8 +4,6 @@ Every operation of the API contract needs an entry in CASES or EXEMPTIONS. tests
 steps and replays that are counted.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

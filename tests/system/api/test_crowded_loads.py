@@ -3,8 +3,6 @@
 Each node remembers the JSON of recent loads. Every state contains its room and a number that no other state has.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os

@@ -8,8 +8,6 @@ time. Each client of a write has its own room. Its response, and the room afterw
 identical room that was written alone. Every state contains the name of its room.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import re
@@ -274,7 +272,7 @@ class Scene:
         setup_bodies = [None] * count
         for step in self.case.setup:
             setup_bodies = await self.send(*map(step.request, rooms))
-        self.requests = dict(zip(rooms, map(self.case.request, rooms, setup_bodies), strict=True))
+        self.requests = dict(zip(rooms, map(self.case.request, rooms, setup_bodies, strict=False), strict=True))
         # This load makes each node catch up, as a stale read requires, and lets later loads take the fast path.
         for node_id in {route.node_id for route in self.routes}:
             await send_calmly(self.cluster, Route(node_id, "http"), [Request("GET", f"/v1/spaces/{rooms[0]}/state")])

@@ -1,7 +1,5 @@
 """`get`, `put`, `list`, `delete`, `diff` and the other short commands, against a real node."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

@@ -1,7 +1,5 @@
 """The requests that a new user of the HTTP API makes: the examples, paging, and undoing a rollback."""
 
-from __future__ import annotations
-
 import json
 import re
 from urllib.parse import quote

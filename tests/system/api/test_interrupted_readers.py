@@ -3,8 +3,6 @@
 Each reader runs once for each of its requests, and the space is disturbed just before that request.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import random

@@ -1,7 +1,5 @@
 """JSON states keep their exact values when they are read, rolled back, repaired or copied."""
 
-from __future__ import annotations
-
 import json
 import shlex
 import sys

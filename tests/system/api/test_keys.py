@@ -1,7 +1,5 @@
 """The key-value store on three real nodes: blocking queries, rollbacks, durability and commands."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

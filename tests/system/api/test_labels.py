@@ -1,7 +1,5 @@
 """Snapshot labels, update labels and their policies, through HTTP, the SDK and the CLI."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

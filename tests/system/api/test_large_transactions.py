@@ -1,7 +1,5 @@
 """A follower forwards a large transaction in parts, and the leader commits it exactly once."""
 
-from __future__ import annotations
-
 import os
 
 import msgspec

@@ -1,7 +1,5 @@
 """`lastgood log --follow` prints every new version once and in order."""
 
-from __future__ import annotations
-
 import json
 import signal
 from contextlib import contextmanager

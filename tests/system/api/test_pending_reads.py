@@ -3,8 +3,6 @@
 Every route that reads one space needs an entry in TARGETS.
 """
 
-from __future__ import annotations
-
 import itertools
 import sys
 import time

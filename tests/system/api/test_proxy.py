@@ -1,7 +1,5 @@
 """A node behind NGINX with the settings of the manual: large bodies, WebSockets and long polls pass."""
 
-from __future__ import annotations
-
 import shutil
 import ssl
 import time

@@ -5,8 +5,6 @@ of the requests address an existing space. A documented 501 is allowed: Consul c
 locks, which are not implemented.
 """
 
-from __future__ import annotations
-
 import os
 
 import pytest

@@ -1,7 +1,5 @@
 """Saved states over HTTP and the CLI, together with programs that save and load objects."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Watchers learn of each change, even across leader changes. A slow watcher gets the latest version, not a backlog."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import time

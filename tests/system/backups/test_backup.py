@@ -1,7 +1,5 @@
 """Creating, interrupting, verifying, corrupting and restoring backups of real nodes, in directories and buckets."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

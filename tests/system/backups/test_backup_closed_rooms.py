@@ -1,7 +1,5 @@
 """Hourly backups of a game whose rooms open and close: which backups remain, and what a run costs."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from dataclasses import dataclass, field

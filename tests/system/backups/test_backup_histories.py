@@ -2,8 +2,6 @@
 deleted and recreated throughout, and backups are deleted during runs. Every run restores the state of its moment, or
 `verify` fails."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

@@ -1,7 +1,5 @@
 """A cluster is lost, and is installed again with the same name and the same backup repository (docs/recovery.md)."""
 
-from __future__ import annotations
-
 import pytest
 
 import lastgood

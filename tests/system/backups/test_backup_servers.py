@@ -1,7 +1,5 @@
 """Backups work with third-party S3 servers."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Backups report what a restore or a retention rule would otherwise lose or duplicate silently."""
 
-from __future__ import annotations
-
 import re
 import time
 

@@ -1,7 +1,5 @@
 """`lastgood send` and `lastgood receive` on real nodes, including node failures, broken pipes and killed clients."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import fcntl

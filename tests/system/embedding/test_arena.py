@@ -1,7 +1,5 @@
 """An arena and its space on real nodes: commits, loads, restarts, the blocking client, a large state."""
 
-from __future__ import annotations
-
 import itertools
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable

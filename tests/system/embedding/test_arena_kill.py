@@ -1,7 +1,5 @@
 """After a kill at any moment, an arena recovers its last snapshot and an intact snapshot ring."""
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import random

@@ -1,7 +1,5 @@
 """The example arena server on a real cluster: hot updates during play, a kill, and its web page."""
 
-from __future__ import annotations
-
 import asyncio
 
 import aiohttp

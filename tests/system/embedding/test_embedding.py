@@ -1,7 +1,5 @@
 """The embeddable parts of the SDK on a real cluster: pytest fixtures, mementos, guarded hot swaps and uvloop."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

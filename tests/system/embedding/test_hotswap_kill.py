@@ -1,7 +1,5 @@
 """Failed versions leave no changes, even if the game or the leader is killed during or outside a probation."""
 
-from __future__ import annotations
-
 import multiprocessing
 import random
 from collections.abc import Callable

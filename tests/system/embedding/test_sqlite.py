@@ -1,7 +1,5 @@
 """SQLite databases in spaces on real nodes, compared with the same databases in files."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import multiprocessing

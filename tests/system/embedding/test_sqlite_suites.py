@@ -4,8 +4,6 @@ Python and SQLAlchemy install their tests, and the other suites come from source
 contain no tests.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -3,8 +3,6 @@
 Time is compressed: a minute in the rules takes four seconds here, and an hour takes one second.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """`lastgood apply` on a real cluster, both as a single run and with `--watch`."""
 
-from __future__ import annotations
-
 import json
 import signal
 import subprocess

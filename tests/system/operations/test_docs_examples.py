@@ -10,8 +10,6 @@ inline code are only parsed, to check that the command and its options exist.
 With RECORD_MANUAL=1, a page whose transcripts differ from the real output is rewritten instead of failing.
 """
 
-from __future__ import annotations
-
 import ast
 import asyncio
 import codeop

@@ -1,7 +1,5 @@
 """A node runs the garbage collector for young objects on a timer."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.waiting import until

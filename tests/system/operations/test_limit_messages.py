@@ -1,7 +1,5 @@
 """Commands name the limit or the setting that applies."""
 
-from __future__ import annotations
-
 import pytest
 
 import lastgood

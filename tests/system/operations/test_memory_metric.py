@@ -1,7 +1,5 @@
 """The metric behind the alert `LastgoodMemoryHigh` counts a node's sandboxes."""
 
-from __future__ import annotations
-
 from lastgood import sync
 from lastgood_server.cluster.telemetry.memory_usage import process_memory
 from lastgood_server.tools.local import LocalCluster

@@ -1,7 +1,5 @@
 """Real nodes in a control group that is full. The tests provide the group's files."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

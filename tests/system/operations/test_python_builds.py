@@ -1,7 +1,5 @@
 """Nodes and arenas run on Python builds that lack Linux-specific names, and `lastgood up` reports Raft link errors."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """A slow reader only slows the commands that report partial work, and a stop signal always ends them."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import shlex

@@ -1,7 +1,5 @@
 """A trace follows a call from the SDK to the disks of real nodes, which export their spans to a test collector."""
 
-from __future__ import annotations
-
 import json
 import threading
 from collections.abc import Iterator

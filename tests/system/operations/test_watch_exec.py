@@ -1,7 +1,5 @@
 """`lastgood watch --exec` on an edge device, whose network link fails, corrupts data and recovers."""
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

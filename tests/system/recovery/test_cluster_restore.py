@@ -1,7 +1,5 @@
 """A cluster save is restored as the successor of its cluster, and as an independent copy."""
 
-from __future__ import annotations
-
 import select
 import shutil
 import socket

@@ -1,7 +1,5 @@
 """`lastgood cluster save` on real nodes. Each save is checked by restoring it and reading its history."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import os

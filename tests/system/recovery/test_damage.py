@@ -1,8 +1,6 @@
 """A subset of `make damage`: a node with damaged files either repairs them from peers or reports
 why it cannot start."""
 
-from __future__ import annotations
-
 import pytest
 
 from lastgood_server.chaos.damage.bench import DamageBench

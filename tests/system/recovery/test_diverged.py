@@ -1,7 +1,5 @@
 """A node whose state has diverged reports it, stops serving, and recovers through a snapshot transfer."""
 
-from __future__ import annotations
-
 import json
 from concurrent.futures import ThreadPoolExecutor
 

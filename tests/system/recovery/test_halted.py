@@ -1,7 +1,5 @@
 """A node halts after a disk failure or a bug in apply, and stays halted until an operator intervenes."""
 
-from __future__ import annotations
-
 import re
 import sys
 from contextlib import suppress

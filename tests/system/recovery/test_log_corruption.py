@@ -4,8 +4,6 @@ The node never returns wrong data, and it recovers automatically: it discards th
 and replaces an unreadable undo log through a snapshot transfer.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from contextlib import closing, contextmanager

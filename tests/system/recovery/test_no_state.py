@@ -1,7 +1,5 @@
 """Follows "No node has a state" in docs/recovery.md, with the commands on that page."""
 
-from __future__ import annotations
-
 import random
 import re
 import subprocess

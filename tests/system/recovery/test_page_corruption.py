@@ -1,7 +1,5 @@
 """Nodes never return bytes from corrupt pages, whether the corruption occurs while they are running or stopped."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import random

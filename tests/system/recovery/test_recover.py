@@ -1,7 +1,5 @@
 """After two of three nodes are permanently lost, the third is recovered as a new cluster."""
 
-from __future__ import annotations
-
 import shlex
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """Nodes start from copies of their data directories, some of which were taken while the nodes ran."""
 
-from __future__ import annotations
-
 import random
 import shutil
 import sqlite3

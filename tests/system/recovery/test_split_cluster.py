@@ -1,7 +1,5 @@
 """Follows docs/recovery.md to salvage the data that only one side of a split cluster has."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """A cluster that lost its quorum is recovered from one node, and the lost machines later boot with their old data."""
 
-from __future__ import annotations
-
 from contextlib import closing, suppress
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Cluster saves that a timer makes never destroy the last good one, and the cluster shows that they happen."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """`lastgood verify` on data directories that are intact, in use or damaged."""
 
-from __future__ import annotations
-
 import json
 import os
 import sqlite3

@@ -4,8 +4,6 @@ Each player must end up as in a model without the incident. The three nodes requ
 while the repairs save.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 

@@ -1,8 +1,6 @@
 """A game saves, closes and reopens rooms of 1 to 200 KB from before an incident until after its repair. Each room must
 end as a model says. Three nodes; the repair is a script that runs through the command."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

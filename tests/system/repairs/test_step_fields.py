@@ -1,7 +1,5 @@
 """A repair with reduced steps gives the result of one with whole steps, or stops before any save."""
 
-from __future__ import annotations
-
 import asyncio
 import select
 import socket

@@ -1,7 +1,5 @@
 """Requests that change or inspect the members of a cluster."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

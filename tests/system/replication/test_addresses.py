@@ -1,7 +1,5 @@
 """Nodes that are ready but unreachable for their peers, and nodes whose addresses have changed."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A stopping node transfers leadership and completes its open requests, so SDK clients see no errors."""
 
-from __future__ import annotations
-
 import asyncio
 import http.client
 import os

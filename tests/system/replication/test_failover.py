@@ -4,8 +4,6 @@ Every other recovery path takes at least a minute here, which is longer than the
 measure time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from contextlib import suppress

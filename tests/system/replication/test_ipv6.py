@@ -1,7 +1,5 @@
 """An IPv6-only cluster, addressed by IP literals or by a host name that has only an IPv6 address."""
 
-from __future__ import annotations
-
 import socket
 from pathlib import Path
 

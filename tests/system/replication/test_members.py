@@ -1,7 +1,5 @@
 """Membership changes on real nodes: growing and shrinking under load, moving the leader, and replacing a machine."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import time

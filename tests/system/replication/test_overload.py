@@ -3,8 +3,6 @@
 `python -m benchmarks overload` does the same at full speed, and monitors the leader's memory.
 """
 
-from __future__ import annotations
-
 import pytest
 
 import lastgood

@@ -1,7 +1,5 @@
 """Replicas in one process with real sockets and files, for behaviour that the simulation cannot cover."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

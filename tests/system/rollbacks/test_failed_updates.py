@@ -6,8 +6,6 @@ process, operators roll back, and callers cancel requests. Each client handles e
 describes. Every change has a unique number, which must never reappear after a rollback has removed it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random
@@ -102,7 +100,7 @@ class Service:
                 await saving
         except TimeoutError:
             self.ways["given up"] += 1
-        except (lastgood.StaleEpoch, lastgood.Conflict):
+        except lastgood.StaleEpoch, lastgood.Conflict:
             self.game = await self.load(self.room)
 
     async def work(self, room: lastgood.Space) -> None:
@@ -149,10 +147,10 @@ class Service:
                     await asyncio.sleep(0.1)
                 elif way == "fails":
                     raise ArithmeticError
-        except (ArithmeticError, lastgood.UpdateRolledBack):
+        except ArithmeticError, lastgood.UpdateRolledBack:
             self.ways[way] += 1
             self.game = await self.load(self.room)
-        except (lastgood.UpdateInProgress, lastgood.StaleEpoch):
+        except lastgood.UpdateInProgress, lastgood.StaleEpoch:
             self.ways["refused"] += 1
 
     async def operate(self) -> None:

@@ -1,7 +1,5 @@
 """Guards whose process dies, stalls or disconnects. Clients never load a state that is about to be rolled back."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

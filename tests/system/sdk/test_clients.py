@@ -1,7 +1,5 @@
 """The clients in examples/clients on real nodes. Released versions run the same scenarios as the current ones."""
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import itertools

@@ -1,7 +1,5 @@
 """Calls that users try before reading the manual either work or fail with a helpful message."""
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """`Store.delete_many` and `lastgood delete --prefix` on real nodes, and the restore that undoes them."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import shlex

@@ -188,7 +188,7 @@ async def test_rollback_before_any_request_of_a_call_leaves_no_write(store, new_
                     patch.setattr(store.stream, "call", racing_call)
                     try:
                         await write(scene)
-                    except (lastgood.StaleEpoch, lastgood.ImportFailed):
+                    except lastgood.StaleEpoch, lastgood.ImportFailed:
                         assert aborts
                     except lastgood.UpdateInProgress:
                         assert is_refused_in_guard

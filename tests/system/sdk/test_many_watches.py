@@ -3,8 +3,6 @@
 The clients here poll for longer than a test may take, so a call that has to wait for a poll fails the test.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from contextlib import closing

@@ -1,7 +1,5 @@
 """The SDK as users run it, against three real node processes, also while nodes die."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -4,8 +4,6 @@ They use doctest syntax and may `await` at the top level. Each can use `store` a
 and `sync_room` (the same space), `game` (an originator), `plugins` (a directory of versions) and `path` (a file).
 """
 
-from __future__ import annotations
-
 import ast
 import asyncio
 import dataclasses

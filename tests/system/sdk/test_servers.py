@@ -1,7 +1,5 @@
 """The SDK in the libraries on which web servers are built."""
 
-from __future__ import annotations
-
 import json
 import re
 import socket

@@ -1,7 +1,5 @@
 """Type checkers accept a correct application of both clients, and find the planted mistakes in typed/mistakes.py."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

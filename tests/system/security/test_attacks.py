@@ -1,7 +1,5 @@
 """Attacks on the ports of real nodes end in a clear 4xx or a closed connection, and the nodes keep serving."""
 
-from __future__ import annotations
-
 import os
 import random
 import re

@@ -1,7 +1,5 @@
 """A busy service disables neither the recovery of its neighbour, nor the warnings about open updates."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 import sys
@@ -125,7 +123,7 @@ async def test_full_table_of_idempotency_keys_is_reported_and_serves_the_neighbo
                 while True:
                     try:
                         await game.ask(build_request(str(uuid.uuid4())))
-                    except (lastgood.UnknownOutcome, lastgood.Unavailable):  # The short timeout expired.
+                    except lastgood.UnknownOutcome, lastgood.Unavailable:  # The short timeout expired.
                         continue
 
     async with connect(cluster, "shop") as shop:

@@ -1,7 +1,5 @@
 """`status` and the log warn before certificates expire, and the error afterwards says how to renew them."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from pathlib import Path
 

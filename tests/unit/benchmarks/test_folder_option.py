@@ -1,7 +1,5 @@
 """The `--folder` option of the benchmarks."""
 
-from __future__ import annotations
-
 import argparse
 
 import pytest

@@ -1,7 +1,5 @@
 """The HTML report reflects the result files of a run, and invalid files produce clear errors."""
 
-from __future__ import annotations
-
 import json
 import re
 

@@ -1,7 +1,5 @@
 """The simulated event loop and network: virtual time, paused and killed processes, and connection faults."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import random

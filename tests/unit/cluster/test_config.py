@@ -1,7 +1,5 @@
 """Validation, precedence, parsing and serialization of a node's configuration."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Every kind of connection between nodes tries all addresses of a name, and reports a failed or slow lookup."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import time

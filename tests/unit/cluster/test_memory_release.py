@@ -1,7 +1,5 @@
 """A node returns free memory to the kernel only after it has grown, and collects garbage in small steps."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import subprocess

@@ -1,7 +1,5 @@
 """The startup of a node's process: garbage collection and file permission checks."""
 
-from __future__ import annotations
-
 import os
 import signal
 import tempfile

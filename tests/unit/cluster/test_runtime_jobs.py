@@ -1,7 +1,5 @@
 """The failure of a node's background job is fatal, but its completion or cancellation is not."""
 
-from __future__ import annotations
-
 import asyncio
 
 from lastgood_server.cluster.runtime import NodeRuntime

@@ -1,7 +1,5 @@
 """The files `halted` and `skip-N`, including those written by release 0.5.0 or renamed by an operator."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Checks with promtool when each alert in deploy/prometheus/alerts.yml fires, and that restarts fire none."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

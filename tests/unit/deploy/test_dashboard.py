@@ -1,7 +1,5 @@
 """The dashboard in deploy/grafana can be imported anywhere, and its queries are valid."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """During installation, `make` shows progress and pip's errors, but hides its other output."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import time

@@ -1,7 +1,5 @@
 """Each overlay in deploy/kubernetes builds, passes schema validation, and produces valid node settings."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

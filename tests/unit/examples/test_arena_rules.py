@@ -1,7 +1,5 @@
 """The good versions of the arena server preserve its invariant, and the bad versions fail as documented."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

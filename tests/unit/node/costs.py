@@ -1,7 +1,5 @@
 """Measures the cost of code without a clock."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 

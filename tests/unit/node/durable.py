@@ -1,7 +1,5 @@
 """A state machine on real storage, with a list as its journal, for tests of checkpoints and recovery."""
 
-from __future__ import annotations
-
 import gc
 import math
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Checks the reference counts of a node's pages against the objects that refer to them."""
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """A state machine on a simulated disk, with helpers that apply operations and read the results."""
 
-from __future__ import annotations
-
 from lastgood_server.chaos.sim.disk import SimDisk
 from lastgood_server.node.log.commands import LogOperation, RaiseLevel, encode_command
 from lastgood_server.node.log.levels import FIRST_BUILD, LEVEL, THIS_BUILD

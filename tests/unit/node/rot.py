@@ -1,7 +1,5 @@
 """Damages stored pages and files, and runs the scrub that finds them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

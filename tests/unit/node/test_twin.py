@@ -4,8 +4,6 @@ A second machine applies the same commands and is frozen, restored and rebuilt a
 results and the same roots (invariant 2).
 """
 
-from __future__ import annotations
-
 from unittest.mock import patch
 
 from hypothesis import HealthCheck, event, given, note, settings
@@ -230,7 +228,14 @@ class World:
                 diff = self.rig.machine.diff(name, str(identity), "live")
                 pages = state.pages.keys() | twin.state.pages.keys()
                 counts = [
-                    sum(map(int.__ne__, state.pages.get(p, bytes(PAGE)), twin.state.pages.get(p, bytes(PAGE))))
+                    sum(
+                        map(
+                            int.__ne__,
+                            state.pages.get(p, bytes(PAGE)),
+                            twin.state.pages.get(p, bytes(PAGE)),
+                            strict=False,
+                        )
+                    )
                     for p in pages
                 ]
                 assert diff.pages_changed == sum(count > 0 for count in counts)

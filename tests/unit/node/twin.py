@@ -1,7 +1,5 @@
 """A simple, slow reference model of one space. It copies whole states, and was written independently of node/."""
 
-from __future__ import annotations
-
 from copy import deepcopy
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """A node in the process of the test that speaks the stream and the HTTP that the SDK uses, with faults on demand."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

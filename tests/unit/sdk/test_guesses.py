@@ -1,7 +1,5 @@
 """Calls that users guess: `connect()` without arguments, and the method names of other stores."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from unittest.mock import Mock

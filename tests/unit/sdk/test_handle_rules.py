@@ -4,8 +4,6 @@ A change to these rules easily breaks a correct program. Each program that would
 to the most similar correct ones. Add to the table before you change a rule.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor

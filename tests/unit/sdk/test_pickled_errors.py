@@ -1,7 +1,5 @@
 """Process pools pickle the exceptions of their workers, and hang if one cannot be unpickled."""
 
-from __future__ import annotations
-
 import importlib
 import inspect
 import pickle

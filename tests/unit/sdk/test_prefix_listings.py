@@ -1,7 +1,5 @@
 """Checks of a listing's path and prefix that the client makes, because no single response can settle them."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

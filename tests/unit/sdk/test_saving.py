@@ -1,7 +1,5 @@
 """`Space.save` and `Space.load`: round trips, conflicts, and rejection of stale states."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 from datetime import UTC, datetime

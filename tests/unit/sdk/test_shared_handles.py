@@ -1,7 +1,5 @@
 """Tasks and threads that load and save through one handle."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import threading

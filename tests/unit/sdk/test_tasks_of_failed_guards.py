@@ -1,7 +1,5 @@
 """A task that a failed guard has started can save again after a refused save and a later load."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any

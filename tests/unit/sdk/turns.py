@@ -1,7 +1,5 @@
 """Lets the event loop turn until something has happened."""
 
-from __future__ import annotations
-
 from typing import Any
 
 

@@ -1,7 +1,5 @@
 """A client's side of TLS: it follows the file of authorities that it was given, and says what to do when it can't."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import ssl

@@ -1,7 +1,5 @@
 """Tests the parsing of desired-state files, and the errors for invalid ones."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The simulated disk models power failures, full disks and failed syncs, and `install_file` survives them."""
 
-from __future__ import annotations
-
 import errno
 
 import pytest

@@ -1,7 +1,5 @@
 """Journal and undo segments match docs/internals/format.md and the golden files in tests/golden/wal."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from zlib import crc32
 

@@ -1,7 +1,5 @@
 """Offline inspection reports all corruption in a journal without changing it."""
 
-from __future__ import annotations
-
 from lastgood_server.chaos.sim.disk import SimDisk
 from lastgood_server.node.checkpoint.verify import inspect_journal
 from lastgood_server.wal.journal import RaftJournal

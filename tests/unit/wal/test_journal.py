@@ -1,7 +1,5 @@
 """The journal matches a simple model, and keeps its guarantees about durability, truncation and size."""
 
-from __future__ import annotations
-
 import threading
 from random import Random
 

@@ -1,7 +1,5 @@
 """After a failed fdatasync, recovery must rewrite the bytes that exist only in the page cache."""
 
-from __future__ import annotations
-
 import pytest
 
 from lastgood_server.chaos.sim.disk import SimDisk

@@ -1,7 +1,5 @@
 """The journal discards torn tails, reports corruption, and stops permanently if the disk fails."""
 
-from __future__ import annotations
-
 import errno
 from random import Random
 

@@ -1,7 +1,5 @@
 """Records that were reported as durable survive a power failure after any disk operation."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from random import Random
 
@@ -115,7 +113,7 @@ def test_power_failure_check_detects_missing_sync():
         disk.restart(keep=0.3)
         try:
             recover(disk, story)
-        except (AssertionError, Corrupt):
+        except AssertionError, Corrupt:
             lost += 1
     assert lost >= 4
 

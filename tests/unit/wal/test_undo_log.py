@@ -1,7 +1,5 @@
 """The undo log keeps positions valid, reports corruption, recovers to a position and drops dead segments."""
 
-from __future__ import annotations
-
 import errno
 
 import pytest

@@ -1,7 +1,5 @@
 """A simple list-based model of the journal, with which the real implementation must agree."""
 
-from __future__ import annotations
-
 import copy
 from random import Random
 

@@ -1,12 +1,10 @@
 """Helpers that the `lastgood backup` commands share: opening the repository and reporting on each space."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import click
 
@@ -18,13 +16,12 @@ from lastgood_server.tools.cli.backups.storage_locations import BucketOptions, o
 from lastgood_server.tools.cli.client import Failure
 from lastgood_server.tools.cli.output import Output, print_notices
 
-T = TypeVar("T")
 LARGE_SPACE_BYTES: Final = 16 << 20
 LARGE_SPACE_CONCURRENCY: Final = 2  # each takes about 50 MB of memory
 REPORTED_ERRORS: Final[tuple[type[Exception], ...]] = (*STREAM_ERRORS, lastgood.LastgoodError, OSError)
 
 
-async def with_repository(location: str, bucket: BucketOptions, work: Callable[[Repository], Awaitable[T]]) -> T:
+async def with_repository[T](location: str, bucket: BucketOptions, work: Callable[[Repository], Awaitable[T]]) -> T:
     """Opens the backup repository in a directory or bucket, runs `work` on it, and closes it."""
     objects = await asyncio.to_thread(open_objects, location, bucket)  # may block while it fetches credentials
     try:

@@ -7,8 +7,6 @@ considered deleted.
 Small spaces can be stored together in *packs*. Every other space gets a *standalone* backup with its own objects.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import nullcontext
 from dataclasses import astuple, fields
@@ -247,7 +245,7 @@ class BackupJob:
                                 store, repository, outcome, codec=self._codec, progress=progress.part(name)
                             )
                     record_outcome(name, outcome)
-                except (lastgood.LastgoodError, PageDigestMismatch):  # reads by name may have reached a recreated space
+                except lastgood.LastgoodError, PageDigestMismatch:  # reads by name may have reached a recreated space
                     tolerates_deletion = scope.prefix is not None and name in infos
                     if not tolerates_deletion or await _exists(store, name, (snapshot or infos[name]).uid):
                         raise

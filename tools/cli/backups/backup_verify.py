@@ -1,7 +1,5 @@
 """`lastgood backup verify`: reads every byte of the backups."""
 
-from __future__ import annotations
-
 import sys
 from collections import defaultdict
 from typing import Any

@@ -3,22 +3,18 @@
 Secrets come from the environment or a file, never from the command line, which every user of the machine can read.
 """
 
-from __future__ import annotations
-
 import functools
 import os
 import re
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
 from lastgood_server.tools.backups.objects import DirectoryStorage, ObjectStorage
 from lastgood_server.tools.cli.argument_types import Duration
 from lastgood_server.tools.cli.client import as_usage_error
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -31,7 +27,7 @@ class BucketOptions:
     retry_s: float
 
 
-def bucket_options(function: Callable[..., T]) -> Callable[..., T]:
+def bucket_options[T](function: Callable[..., T]) -> Callable[..., T]:
     """Adds the options for buckets to a command, which receives their values as its `bucket` argument."""
 
     @click.option("--s3-endpoint", help="http(s)://host:port of an S3-compatible server.  [default: AWS_ENDPOINT_URL]")

@@ -1,7 +1,5 @@
 """`lastgood bench`: measures the throughput and latency of a cluster from one client process."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import secrets

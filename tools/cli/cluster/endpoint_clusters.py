@@ -1,7 +1,5 @@
 """Detects addresses that belong to different clusters, as when each machine has restored its own cluster save."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from http.client import InvalidURL
@@ -58,7 +56,7 @@ def _fetch_identity(client: Client, url: str) -> ClusterIdentity | None:
     timeout_s = min(client.timeout_s, PROBE_TIMEOUT_S)
     try:
         response = fetch(url, "/healthz", trust=Secrets(client.cacert), timeout_s=timeout_s, headers={CLUSTER: "?"})
-    except (ValueError, InvalidURL):  # The cluster reports an invalid address of a new member.
+    except ValueError, InvalidURL:  # The cluster reports an invalid address of a new member.
         return None
     fields = [] if response is None else response.headers.get(CLUSTER, "").split(" ", 3)
     return ClusterIdentity(*fields) if len(fields) == len(ClusterIdentity._fields) else None

@@ -1,7 +1,5 @@
 """Summarizes the health of a cluster for `lastgood status`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

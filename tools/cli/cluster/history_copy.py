@@ -1,7 +1,5 @@
 """Reports and tracks the copying of history between members, for `lastgood status` and `lastgood members`."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable
 from typing import Final

@@ -1,7 +1,5 @@
 """`lastgood up` and `lastgood down`: starts and stops a local cluster, with a process for each node."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shlex

@@ -1,7 +1,5 @@
 """Applies entries to the data directory of a stopped node, and archives and checkpoints them, without any network."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from functools import partial

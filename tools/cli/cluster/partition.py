@@ -1,7 +1,5 @@
 """`lastgood chaos partition` and `lastgood chaos heal`: network partitions in the user's local cluster."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterator
 from contextlib import contextmanager

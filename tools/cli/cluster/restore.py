@@ -1,7 +1,5 @@
 """`lastgood cluster restore`: creates the first node of a new cluster from a cluster save."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Final

@@ -1,7 +1,5 @@
 """Describes the result of `lastgood cluster restore`: what is missing or will be lost, and how to start the cluster."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import dataclass
 from math import ceil

@@ -8,8 +8,6 @@ The journal is copied first and the identity is written last. No node starts on 
 identity, so an interrupted restore is harmless.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections.abc import Callable, Iterator

@@ -4,8 +4,6 @@ It starts the result of `cluster restore --copy`. It refuses all other data, bes
 look as if every space had been lost.
 """
 
-from __future__ import annotations
-
 import shlex
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`lastgood cluster save`: copies a running cluster, with its snapshots and history, into a directory."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

@@ -1,7 +1,5 @@
 """`lastgood cluster`: groups the commands that save and restore a whole cluster."""
 
-from __future__ import annotations
-
 import click
 
 from lastgood_server.tools.cli.cluster.restore import restore

@@ -1,7 +1,5 @@
 """`lastgood bisect`: finds the change that broke a state, using a command that classifies states as good or bad."""
 
-from __future__ import annotations
-
 import subprocess
 from asyncio import to_thread
 from tempfile import NamedTemporaryFile

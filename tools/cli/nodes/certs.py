@@ -1,7 +1,5 @@
 """`lastgood certs`: creates and renews a certificate authority (CA) and node certificates."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """`lastgood diagnose`: collects information about a cluster in one file, for a support request."""
 
-from __future__ import annotations
-
 import importlib.metadata
 import json
 import os
@@ -12,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
 from email.utils import parsedate_to_datetime
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import click
 
@@ -33,7 +31,6 @@ from lastgood_server.tools.local_secrets import Secrets
 from lastgood_server.tools.localfiles import default_cluster_directory, last_cluster
 from lastgood_server.tools.probe import fetch
 
-T = TypeVar("T")
 LOG_TAIL_BYTES: Final = 1 << 20
 PIPED_LOG_BYTES_MAX: Final = 4 << 30
 PACKAGES: Final = ("aiohttp", "lmdb", "msgspec", "numpy", "pysyncobj", "uvloop")
@@ -91,7 +88,7 @@ def diagnose(
     client.out.line({"file": str(path), "bytes": len(text.encode())}, f"wrote {path}; review it before sending")
 
 
-def _result_or_problem(read: Callable[[T], Any], source: T) -> Any:
+def _result_or_problem[T](read: Callable[[T], Any], source: T) -> Any:
     try:
         return read(source)
     except (OSError, ValueError) as error:

@@ -4,8 +4,6 @@ Settings, errors and log lines that may contain user data are first reduced to t
 Anything that resembles a secret is then removed from all strings, in case someone put one in the wrong place.
 """
 
-from __future__ import annotations
-
 import builtins
 import json
 import re

@@ -1,7 +1,5 @@
 """`lastgood node`: runs one node in the foreground, for containers and service managers."""
 
-from __future__ import annotations
-
 import shlex
 import sys
 import sysconfig

@@ -1,7 +1,5 @@
 """`lastgood recover`: restores service after a majority of the nodes has been lost permanently."""
 
-from __future__ import annotations
-
 import secrets
 from pathlib import Path
 

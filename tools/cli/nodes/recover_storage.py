@@ -8,8 +8,6 @@ The identity file is changed first and the configuration is appended last. If re
 old members reject the node, it has no quorum and serves nothing, and the command can be run again.
 """
 
-from __future__ import annotations
-
 import posixpath
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

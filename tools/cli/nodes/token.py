@@ -1,7 +1,5 @@
 """`lastgood token new`: creates a token, and the line that registers it in each node's token file."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import click

@@ -1,7 +1,5 @@
 """Prints the progress of a long rollback or of `changed --fields` on stderr."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import Final

@@ -4,18 +4,16 @@ A snapshot records neither the thresholds of its policy nor, if it is full, how 
 therefore given only if it follows from the snapshots themselves.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
-from typing import Final, TypeAlias
+from typing import Final
 
 from msgspec.structs import replace
 
 from lastgood import Snapshot
 from lastgood_server.tools.cli.output import format_count
 
-KnownSnapshots: TypeAlias = Mapping[tuple[str, int], Snapshot]  # by space and ID
+type KnownSnapshots = Mapping[tuple[str, int], Snapshot]  # by space and ID
 
 THRESHOLD_TEXTS: Final = {
     "dirty_ratio": "dirty page threshold reached",

@@ -3,11 +3,9 @@
 The removal is not atomic. If it is interrupted, the same command continues with the remaining snapshots.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 import click
 import msgspec
@@ -27,7 +25,7 @@ class Labelled(NamedTuple):
     label: str
 
 
-Selection: TypeAlias = Labelled | tuple[str, str]  # or a space with the ID or `@label` of one snapshot
+type Selection = Labelled | tuple[str, str]  # or a space with the ID or `@label` of one snapshot
 
 
 class Protected(msgspec.Struct):
@@ -47,7 +45,7 @@ class Report(msgspec.Struct):
     protected: list[Protected] = []
 
 
-Step: TypeAlias = Callable[[lastgood.Space, lastgood.Snapshot], Awaitable[None]]
+type Step = Callable[[lastgood.Space, lastgood.Snapshot], Awaitable[None]]
 
 
 def delete_many(client: Client, selection: Selection, *, dry_run: bool) -> None:

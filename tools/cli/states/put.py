@@ -1,7 +1,5 @@
 """`lastgood put`: saves JSON from an argument, a file or stdin as the state of a space."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

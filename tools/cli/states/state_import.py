@@ -1,7 +1,5 @@
 """`lastgood state import`: stores the documents of a file as states, in batches."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Callable, Iterator
@@ -204,7 +202,7 @@ def _is_json_in_string(state: bytes) -> bool:
     try:
         text = msgspec.json.decode(state, type=str)
         msgspec.json.decode(text, type=msgspec.Raw)
-    except (msgspec.DecodeError, RecursionError):
+    except msgspec.DecodeError, RecursionError:
         return False
     return text.lstrip().startswith(("{", "["))
 

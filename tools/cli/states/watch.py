@@ -1,7 +1,5 @@
 """`lastgood watch`: prints events, or runs a command for each new state of a space."""
 
-from __future__ import annotations
-
 import os
 import sys
 from typing import NoReturn

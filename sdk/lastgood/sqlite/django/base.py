@@ -6,8 +6,6 @@
 of `lastgood.sqlite.dbapi`.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import closing
 from typing import Any

@@ -1,7 +1,5 @@
 """A small service that uses both clients correctly. test_types.py checks its types, and runs it."""
 
-from __future__ import annotations
-
 from contextlib import aclosing, closing
 from dataclasses import dataclass, field
 from typing import Any, TypedDict, assert_type

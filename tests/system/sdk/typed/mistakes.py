@@ -1,7 +1,5 @@
 """Type checkers must report exactly the lines that are marked as mistakes. This file is never run."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import lastgood

@@ -1,7 +1,5 @@
 """The hot update table on the benchmark page."""
 
-from __future__ import annotations
-
 import pytest
 
 from benchmarks.extensions import hotupdate

@@ -1,7 +1,5 @@
 """The sizes and compatibility claims in the table of docs/memento.md are correct."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The benchmark compares each load with an etcd client that does the same work."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 from benchmarks import grpc_load

@@ -1,7 +1,5 @@
 """The liveness check of a holder's connection distinguishes a busy process from one that was just killed."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 import subprocess

@@ -1,7 +1,5 @@
 """Connections over the limit receive 429, and the log reports their number."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import json

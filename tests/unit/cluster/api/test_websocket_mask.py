@@ -1,7 +1,5 @@
 """The mask bit of a WebSocket's first frame is checked however the frame is split into reads."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest.mock import Mock
 

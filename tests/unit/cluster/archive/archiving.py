@@ -1,7 +1,5 @@
 """Runs an archivist without threads, and compares the states that it returns with the expected ones."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing, nullcontext
 from hashlib import blake2b

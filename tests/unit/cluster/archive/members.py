@@ -1,7 +1,5 @@
 """Members that apply the same entries, with real archives and wire formats, but without threads or sockets."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

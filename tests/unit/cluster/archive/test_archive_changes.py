@@ -1,7 +1,5 @@
 """Tests that each change is archived with its time and author, and the order in which history is thinned."""
 
-from __future__ import annotations
-
 import errno
 import random
 import sqlite3

@@ -3,8 +3,6 @@
 A gap loses only its own moments, and all history that the archive reports as retained is readable and correct.
 """
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A read by time returns the state of that moment, or is refused with the nearest retained moments."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 

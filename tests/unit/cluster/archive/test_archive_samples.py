@@ -1,7 +1,5 @@
 """A state that is rebuilt from samples is either correct or refused, and a gap loses only its own moments."""
 
-from __future__ import annotations
-
 import json
 import random
 import sqlite3

@@ -5,8 +5,6 @@ is replaced, and a disk fills up. Each read must return the state of that moment
 moments.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import re

@@ -1,7 +1,5 @@
 """Copying, merging, rebuilding and verifying a delta that barely fits into memory holds it at most twice."""
 
-from __future__ import annotations
-
 import gc
 import random
 import sqlite3

@@ -1,7 +1,5 @@
 """A fixture that disables a safeguard, so that tests can show that it is necessary."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Several consensus cores in one process, with a manual clock, in-memory disks and links that can be cut."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Mapping
 from random import Random

@@ -1,7 +1,5 @@
 """A state machine that does only what a replica needs of it."""
 
-from __future__ import annotations
-
 import asyncio
 
 from lastgood_server.cluster.consensus.replica import Base

@@ -1,7 +1,5 @@
 """A single consensus core, for which the test supplies the messages, advances the clock and syncs the disk."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any
 

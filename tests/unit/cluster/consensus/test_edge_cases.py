@@ -1,7 +1,5 @@
 """Edge cases of the core: sole voters, hung disks, reads that cannot complete, and discarded snapshots."""
 
-from __future__ import annotations
-
 import pytest
 
 from lastgood_server.cluster.consensus import read_index, wire

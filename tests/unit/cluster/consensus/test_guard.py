@@ -1,7 +1,5 @@
 """Only the supported PySyncObj is accepted, and each core gets a private copy of it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pysyncobj.syncobj

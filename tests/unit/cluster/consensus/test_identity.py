@@ -1,7 +1,5 @@
 """A data directory keeps its identity across crashes, and a new directory gets a new incarnation."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import pytest

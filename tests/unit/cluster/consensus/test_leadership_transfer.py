@@ -1,7 +1,5 @@
 """Leadership transfers wait for the leader's disk, and pause writes until the last of them ends."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 from typing import Any

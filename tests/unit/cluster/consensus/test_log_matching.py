@@ -1,7 +1,5 @@
 """A follower's log matching produces the same log as a direct implementation of the Raft paper."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """After the quorum is lost, no node reports a leader for longer than two election timeouts."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.unit.cluster.consensus.little_cluster import LittleCluster

@@ -1,7 +1,5 @@
 """A node with a lost state recovers from a snapshot, and a node with an outdated journal stops voting."""
 
-from __future__ import annotations
-
 import pytest
 
 from lastgood_server.chaos.sim.cluster import guards

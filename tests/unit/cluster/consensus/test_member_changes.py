@@ -1,7 +1,5 @@
 """A membership change is reported as done only once it is committed, because its entry can be lost with the leader."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

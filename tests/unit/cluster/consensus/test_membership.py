@@ -1,7 +1,5 @@
 """When configurations take effect, which members count in a quorum, and which changes are refused."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """PySyncObj's defects in commands, apply and restarts do not affect lastgood. raft.md lists their IDs."""
 
-from __future__ import annotations
-
 import pysyncobj.journal
 import pysyncobj.pickle
 import pytest

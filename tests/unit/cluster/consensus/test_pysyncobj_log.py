@@ -1,7 +1,5 @@
 """PySyncObj's defects in log replication do not affect lastgood. docs/internals/raft.md lists their IDs."""
 
-from __future__ import annotations
-
 import pytest
 
 from lastgood_server.chaos.sim.cluster import guards

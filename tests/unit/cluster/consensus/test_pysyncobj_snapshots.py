@@ -1,7 +1,5 @@
 """PySyncObj's defects in snapshots and compaction do not affect lastgood. docs/internals/raft.md lists their IDs."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """PySyncObj's defects in votes, membership and leadership do not affect lastgood. raft.md lists their IDs."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pysyncobj.journal

@@ -1,7 +1,5 @@
 """Bootstrapping and elections never produce a second cluster or leader, even after members were replaced."""
 
-from __future__ import annotations
-
 import pytest
 
 from lastgood_server.cluster.consensus.membership import SecondCluster

@@ -1,7 +1,5 @@
 """A snapshot offer updates the running transfer, or starts a new one if that has just finished."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 

@@ -1,7 +1,5 @@
 """A follower acknowledges entries before it applies them, so that apply does not delay the leader."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import threading

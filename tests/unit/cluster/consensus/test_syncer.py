@@ -1,7 +1,5 @@
 """Journal records that are reported as durable are on disk, whether Linux AIO or the thread synced them."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -1,7 +1,5 @@
 """Scheduling of the core's ticks on the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 
 from lastgood_server.cluster.consensus.ticks import LoopTicks

@@ -1,7 +1,5 @@
 """Connects a repairer to a node with corrupt pages and to fake peers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """The verdicts of audits in which the state digests differ."""
 
-from __future__ import annotations
-
 from unittest.mock import MagicMock
 
 import pytest

@@ -1,7 +1,5 @@
 """Repair of the journal, checkpoint and undo log, and escalation when apply waits too long for a page."""
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """The page repairer without sockets: choice of peers, verification, and pages that no peer has."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import pairwise
 

@@ -1,7 +1,5 @@
 """The rate limit and the logging of the background scrub."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import io

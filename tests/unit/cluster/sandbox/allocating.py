@@ -1,7 +1,5 @@
 """A sandbox module whose task needs a chosen amount of memory."""
 
-from __future__ import annotations
-
 import mmap
 import sys
 

@@ -1,7 +1,5 @@
 """Real sandbox processes share the memory of a control group (v2), whose files the tests provide."""
 
-from __future__ import annotations
-
 import asyncio
 import resource
 from collections.abc import AsyncIterator, Callable

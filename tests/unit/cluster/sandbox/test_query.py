@@ -1,7 +1,5 @@
 """SQL queries on untrusted databases in a sandbox process."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path

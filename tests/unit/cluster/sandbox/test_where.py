@@ -1,7 +1,5 @@
 """Parsing and evaluation of conditions, and the errors for invalid ones."""
 
-from __future__ import annotations
-
 import operator
 import random
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """A slow reference implementation that finds last good values by examining whole states."""
 
-from __future__ import annotations
-
 import copy
 
 

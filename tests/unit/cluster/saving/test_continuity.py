@@ -3,8 +3,6 @@
 After a change of apply, try more logs: `LOGS=200 pytest tests/unit/cluster/saving/test_continuity.py`.
 """
 
-from __future__ import annotations
-
 import os
 from dataclasses import replace
 from itertools import combinations

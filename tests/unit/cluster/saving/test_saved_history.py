@@ -1,7 +1,5 @@
 """The archive of a save gets all the history that its source can read, from the undo log as well as the archive."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 from dataclasses import replace

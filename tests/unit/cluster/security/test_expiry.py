@@ -1,7 +1,5 @@
 """A node warns 30 days before its certificate or the CA that issued it expires."""
 
-from __future__ import annotations
-
 import json
 from datetime import datetime, timedelta
 from pathlib import Path

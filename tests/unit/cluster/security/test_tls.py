@@ -1,7 +1,5 @@
 """Creation, renewal, validation and reloading of certificates."""
 
-from __future__ import annotations
-
 import os
 import ssl
 from datetime import timedelta

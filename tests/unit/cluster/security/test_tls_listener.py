@@ -1,7 +1,5 @@
 """TLS connections that stall during the handshake or shutdown are limited and do not block other clients."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """Parsing of the token file, lookup of tokens, and authentication of forwarding nodes."""
 
-from __future__ import annotations
-
 import hashlib
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A write pipeline over fake consensus, disks and event loop."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A read barrier over a fake replica whose ReadIndex rounds the test completes."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """The ordering, limits and overload control of group commit, and the timestamps of log entries."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """A queue of callbacks does not recurse for each waiting request, and survives a callback that raises."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import traceback

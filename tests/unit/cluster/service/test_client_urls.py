@@ -1,7 +1,5 @@
 """A node learns the URLs that its peers advertise, because it may itself reach them through proxies."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 from lastgood_server.cluster.config import NodeConfig, Peer

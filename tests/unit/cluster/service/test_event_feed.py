@@ -1,7 +1,5 @@
 """The event feed serves many readers without blocking the loop."""
 
-from __future__ import annotations
-
 import asyncio
 
 from lastgood_server.cluster.service.status.feed import READERS_PER_TICK, EventFeed, EventLineCache

@@ -1,7 +1,5 @@
 """Forwarding to the leader: separate links by request size, limits, leader changes and broken connections."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Below the feature level that fixes a bug in apply, the leader refuses the operations that would trigger it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

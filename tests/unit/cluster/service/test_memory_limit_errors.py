@@ -1,7 +1,5 @@
 """A lack of memory fails the request, and is never reported as a fault of one state."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """Long reads of older states prefer the archive, and limit their use of the loop and of memory."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import weakref

@@ -1,7 +1,5 @@
 """The write pipeline: batching, one reply per operation, refusals, pauses and deferrals."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace as Namespace
 from typing import Any

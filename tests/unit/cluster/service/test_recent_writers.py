@@ -1,7 +1,5 @@
 """The leader's list of the recent writers of each space, with a simulated clock."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A long read that runs in slices fails if the node loses its state."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Long polls are woken in batches, and only by changes that match them."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """Tests when checkpoints are due, and that starting one blocks the event loop only briefly, even on a full disk."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests the marker file that keeps a restarted node from using an invalid state."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Tests the record of how a node's previous run ended."""
 
-from __future__ import annotations
-
 import pytest
 
 from lastgood_server.chaos.sim.disk import SimDisk

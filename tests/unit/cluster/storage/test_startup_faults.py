@@ -1,7 +1,5 @@
 """Only evidence in the data makes a starting node discard its state."""
 
-from __future__ import annotations
-
 import errno
 import os
 import resource
@@ -186,7 +184,7 @@ def start_with_free_descriptors(data, count):
                 os.close(descriptor)
             start(data)
             status = 0
-        except (OSError, FailStop, HeapFull):
+        except OSError, FailStop, HeapFull:
             status = 1
         finally:
             os._exit(status)

@@ -14,7 +14,7 @@ class Columns(NamedTuple):
     digests: np.ndarray
 
     @classmethod
-    def of(cls, entries: LeafEntries = EMPTY) -> "Columns":
+    def of(cls, entries: LeafEntries = EMPTY) -> Columns:
         kinds = (bool, "<u8", "<u4", (np.uint8, 16))
         return cls(*[np.frombuffer(column, kind).copy() for column, kind in zip(entries.padded(), kinds, strict=True)])
 

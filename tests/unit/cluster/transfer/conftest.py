@@ -1,7 +1,5 @@
 """Fixtures for snapshot transfers: a source of random pages, a receiving node, and a proxy that injects faults."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import threading

@@ -1,7 +1,5 @@
 """A receiver on a disk whose power can be cut."""
 
-from __future__ import annotations
-
 from lastgood_server.cluster.transfer.frames import (
     FrameKind,
     PageCodec,

@@ -1,7 +1,5 @@
 """Fetches a state over real sockets."""
 
-from __future__ import annotations
-
 
 def fetch(node, client):
     manifest = client.run()

@@ -1,7 +1,5 @@
 """A sender and a receiver of snapshot transfers, each with a real state machine and storage."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

@@ -1,7 +1,5 @@
 """The bulk port listens on IPv4 and IPv6, and is reached through any address of a host name."""
 
-from __future__ import annotations
-
 import socket
 
 import pytest

@@ -3,8 +3,6 @@
 The reference is the state machine of `RandomLog`, which never restarts. `SEEDS=200` tries more logs.
 """
 
-from __future__ import annotations
-
 import os
 from collections import Counter
 from typing import get_args

@@ -1,7 +1,5 @@
 """Compressed bodies round-trip, and malformed or oversized ones are rejected."""
 
-from __future__ import annotations
-
 import random
 import tracemalloc
 

@@ -1,7 +1,5 @@
 """A snapshot transfer fetches the pages that are corrupt locally, and marks those that no member has as lost."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Frames, manifests, leaf entries and the progress file round-trip, and corrupt or unexpected input is rejected."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import numpy as np

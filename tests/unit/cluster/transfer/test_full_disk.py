@@ -1,7 +1,5 @@
 """A receiver frees the data of outdated manifests, and keeps as much progress as it can on a full disk."""
 
-from __future__ import annotations
-
 import os
 import threading
 

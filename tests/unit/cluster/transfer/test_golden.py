@@ -1,7 +1,5 @@
 """The formats of snapshot transfers match the golden files in tests/golden/transfer (docs/internals/format.md)."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

@@ -1,7 +1,5 @@
 """A snapshot transfer reproduces the sender's state, using real state machines, storage and sockets."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 

@@ -1,7 +1,5 @@
 """A snapshot transfer resumes after lost connections, corrupt frames, receiver restarts and sender failures."""
 
-from __future__ import annotations
-
 import os
 import threading
 import time

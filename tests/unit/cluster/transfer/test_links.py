@@ -1,7 +1,5 @@
 """The measured throughput of a connection determines its compression, request size and window."""
 
-from __future__ import annotations
-
 import itertools
 import socket
 import threading

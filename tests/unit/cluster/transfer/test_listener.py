@@ -1,7 +1,5 @@
 """The transfer listener survives a temporary shortage of file descriptors or threads."""
 
-from __future__ import annotations
-
 import errno
 import os
 import socket

@@ -1,7 +1,5 @@
 """A state with many spaces is frozen and read in small batches, and unchanged spaces are not transferred."""
 
-from __future__ import annotations
-
 import pytest
 
 import lastgood_server.node.state.freeze

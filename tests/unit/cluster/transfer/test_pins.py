@@ -1,7 +1,5 @@
 """A sender pins a checkpoint only while the transfer makes progress and disk space allows it."""
 
-from __future__ import annotations
-
 import weakref
 
 import pytest

@@ -1,7 +1,5 @@
 """After a power failure, a transfer reuses its durable data and never trusts data that was not synced."""
 
-from __future__ import annotations
-
 import errno
 import random
 

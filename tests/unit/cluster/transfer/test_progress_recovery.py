@@ -1,7 +1,5 @@
 """A corrupt, restored or foreign progress file neither changes slots in use nor prevents the node from starting."""
 
-from __future__ import annotations
-
 import errno
 import random
 import struct

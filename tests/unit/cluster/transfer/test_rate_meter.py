@@ -1,7 +1,5 @@
 """The reported rate covers the last two seconds, even immediately after a pause."""
 
-from __future__ import annotations
-
 import pytest
 
 from lastgood_server.cluster.transfer.rate_meter import WINDOW_S, RateMeter

@@ -1,7 +1,5 @@
 """The receiver's protocol without I/O: windows, lost connections, newer manifests and invalid responses."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from hypothesis import given, settings

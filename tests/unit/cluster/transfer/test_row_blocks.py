@@ -1,7 +1,5 @@
 """Packed spaces are transferred as blocks of rows, between real state machines over real sockets."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 

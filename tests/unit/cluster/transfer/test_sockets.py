@@ -1,7 +1,5 @@
 """Snapshot transfers over real sockets: completion, deduplication, rate limits, peer selection and cancellation."""
 
-from __future__ import annotations
-
 import threading
 
 import pytest

@@ -1,7 +1,5 @@
 """A node builds checkpoints for its peers while it continues to write, and never serves an invalid state."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable

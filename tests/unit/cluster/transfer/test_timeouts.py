@@ -1,7 +1,5 @@
 """Timeouts grow for slow peers and high-latency links, while a broken network is still detected quickly."""
 
-from __future__ import annotations
-
 import socket
 import threading
 import time

@@ -1,7 +1,5 @@
 """With mutual TLS, a node transfers data only to and from peers whose certificates match their IDs."""
 
-from __future__ import annotations
-
 import gc
 import socket
 import threading

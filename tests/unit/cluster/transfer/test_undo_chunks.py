@@ -1,7 +1,5 @@
 """Undo chunks keep their boundaries as a window moves, and can be rebuilt from digests and local pages."""
 
-from __future__ import annotations
-
 import random
 from types import SimpleNamespace
 

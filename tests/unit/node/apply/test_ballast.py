@@ -1,7 +1,5 @@
 """The ballast reserves disk space for checkpoints, and releases some for entries that are applied on a full disk."""
 
-from __future__ import annotations
-
 import errno
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A cluster that is recovered from one surviving node keeps its data, and reuses no number of the old cluster."""
 
-from __future__ import annotations
-
 import pytest
 
 from lastgood_server.node.log.commands import (

@@ -1,7 +1,5 @@
 """Corrupt pages do not change the results of apply, and their bytes are never read or copied."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """Apply produces the same result regardless of what a node has in memory."""
 
-from __future__ import annotations
-
 from lastgood.api.operation import Author
 from lastgood_server.node.log.commands import (
     Authored,

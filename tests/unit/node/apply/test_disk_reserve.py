@@ -1,7 +1,5 @@
 """Before an entry is journalled, all disk space that it needs is counted, so that a full disk halts no node."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

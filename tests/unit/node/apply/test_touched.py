@@ -1,7 +1,5 @@
 """After each entry, the listener receives the names of all spaces that may have changed."""
 
-from __future__ import annotations
-
 import pytest
 
 from lastgood_server.node.log.commands import (

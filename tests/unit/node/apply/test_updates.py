@@ -1,7 +1,5 @@
 """Updates are opened, extended, confirmed, aborted and expired atomically for all of their spaces."""
 
-from __future__ import annotations
-
 import pytest
 
 from lastgood_server.node.apply.updates import DEADLINE_MS_MAX

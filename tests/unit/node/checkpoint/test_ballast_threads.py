@@ -1,7 +1,5 @@
 """The ballast can be used by several threads at once."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from threading import Thread
 from unittest.mock import Mock

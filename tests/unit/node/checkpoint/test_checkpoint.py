@@ -1,7 +1,5 @@
 """A node that recovers from its checkpoint and log has the same state as one that never restarted."""
 
-from __future__ import annotations
-
 import errno
 
 import pytest

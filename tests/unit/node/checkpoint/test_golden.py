@@ -1,7 +1,5 @@
 """Checkpoint rows match docs/internals/format.md and the golden files tests/golden/node/checkpoint-*.txt."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from pathlib import Path
 from struct import unpack_from

@@ -1,7 +1,5 @@
 """Scrubbing detects corruption on a running node, tolerates concurrent writes and leaks no references."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from random import Random
 

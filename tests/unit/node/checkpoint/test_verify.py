@@ -1,7 +1,5 @@
 """`verify` reads all data of a stopped node and reports any corruption."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 from random import Random

@@ -1,7 +1,5 @@
 """Commands, undo records and digests are encoded as in format.md. The golden files are in tests/golden/node."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

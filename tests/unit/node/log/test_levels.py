@@ -1,7 +1,5 @@
 """The feature level is raised through the log, stored in checkpoints, covered by digests, and refused if unknown."""
 
-from __future__ import annotations
-
 import hashlib
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A small heap on a simulated disk."""
 
-from __future__ import annotations
-
 from lastgood_server.chaos.sim.disk import SimDisk
 from lastgood_server.node.pages.heap import Heap
 

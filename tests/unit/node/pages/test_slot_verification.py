@@ -1,7 +1,5 @@
 """Verifying slots in batches gives the same results as verifying them individually."""
 
-from __future__ import annotations
-
 from random import Random
 
 import numpy as np

@@ -1,7 +1,5 @@
 """The cost of a lookup does not depend on the spaces and keys that have been deleted before."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """A rollback of many spaces to a time restores their states despite concurrent changes, and can be undone."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 

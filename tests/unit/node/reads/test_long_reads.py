@@ -1,7 +1,5 @@
 """Long reads yield to other work. Concurrent changes leave their results intact or cause a specific refusal."""
 
-from __future__ import annotations
-
 import itertools
 import math
 import random

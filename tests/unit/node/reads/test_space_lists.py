@@ -1,7 +1,5 @@
 """Sorted lists of spaces are the same whether or not the spaces are packed."""
 
-from __future__ import annotations
-
 import pytest
 
 from lastgood_server.node.log.commands import CreateSpaceOp, DeleteSpaceOp, Tx

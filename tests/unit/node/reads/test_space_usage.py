@@ -1,7 +1,5 @@
 """The time, pins and labels that listings report, whether or not a space is packed or has pending bulk operations."""
 
-from __future__ import annotations
-
 import pytest
 
 from lastgood_server.node.log.commands import (

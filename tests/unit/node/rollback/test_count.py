@@ -1,7 +1,5 @@
 """A rollback reports the number of writes that it undoes. Earlier rollbacks and restored writes do not count."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

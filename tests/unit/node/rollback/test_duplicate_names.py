@@ -1,7 +1,5 @@
 """Raising the feature level resolves duplicate names, which rollbacks could create below DELETION_HISTORY."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Fences do not accumulate, those of other prefixes cost nothing, and a stale handle is refused regardless."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """An idle space gets the same state and events from `IdleReplay` as from applying its bulk operations one by one."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

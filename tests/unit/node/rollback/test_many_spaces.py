@@ -4,8 +4,6 @@
 of them lazy, and 1,024 none.
 """
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from random import Random
 from typing import Any

@@ -1,7 +1,5 @@
 """One log entry replaces the content of many spaces atomically."""
 
-from __future__ import annotations
-
 import random
 from contextlib import nullcontext
 

@@ -1,7 +1,5 @@
 """Applying a bulk snapshot to a packed space has the same result as unpacking the space first."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

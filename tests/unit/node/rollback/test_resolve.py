@@ -1,7 +1,5 @@
 """A label or an update keeps its meaning, or is refused as no longer known."""
 
-from __future__ import annotations
-
 import pytest
 
 from lastgood_server.node.log.commands import (

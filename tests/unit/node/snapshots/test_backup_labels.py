@@ -1,7 +1,5 @@
 """The temporary snapshots of a backup do not hide a user's snapshots that have the same label."""
 
-from __future__ import annotations
-
 import pytest
 
 from lastgood_server.node.log.commands import CreateSpaceOp, RollbackOp, RollbackSpacesOp, TakeSnapshotsOp, Tx

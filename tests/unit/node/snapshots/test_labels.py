@@ -1,7 +1,5 @@
 """Tests the separate limit for labelled snapshots, the reports of evictions, and rollbacks to before an update."""
 
-from __future__ import annotations
-
 import pytest
 
 from lastgood_server.node.log.commands import (

@@ -1,7 +1,5 @@
 """Tests snapshot kinds, labels, rings, pins, expiry, forks, snapshots of several spaces, and periodic snapshots."""
 
-from __future__ import annotations
-
 import pytest
 
 from lastgood_server.node.log.commands import (

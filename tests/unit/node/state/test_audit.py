@@ -1,7 +1,5 @@
 """Equal states have equal audit digests, differences are detected, and unchanged spaces are not hashed again."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """Capturing images in advance, while entries are applied, produces the same checkpoint as a single freeze."""
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Iterator
 from random import Random

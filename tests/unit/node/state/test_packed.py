@@ -1,7 +1,5 @@
 """Idle spaces are packed into rows of bytes, and no result depends on which spaces are packed."""
 
-from __future__ import annotations
-
 import gc
 from random import Random
 

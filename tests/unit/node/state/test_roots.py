@@ -1,7 +1,5 @@
 """Snapshot roots are computed on a worker thread, unless very little has to be hashed."""
 
-from __future__ import annotations
-
 import pytest
 
 from lastgood_server.node.log.commands import CreateSpaceOp, TakeSnapshotsOp, Tx

@@ -1,7 +1,5 @@
 """Results and roots are correct for a sparse 1 GiB space, and while threads hash concurrently with writes."""
 
-from __future__ import annotations
-
 import random
 from concurrent.futures import ThreadPoolExecutor
 

@@ -1,7 +1,5 @@
 """Each field of a stored policy survives encoding and is audited. A new field is covered as soon as it is declared."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import msgspec

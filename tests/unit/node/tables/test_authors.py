@@ -1,7 +1,5 @@
 """Each change records its author, as the number of a row in a replicated table."""
 
-from __future__ import annotations
-
 import pytest
 
 from lastgood.api.operation import Author

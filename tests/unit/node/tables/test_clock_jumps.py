@@ -1,7 +1,5 @@
 """Relative times resolve to the correct wall time even if the leader's clock has jumped."""
 
-from __future__ import annotations
-
 import pytest
 
 from lastgood_server.node.tables.clock_jumps import ClockJumps

@@ -1,7 +1,5 @@
 """A busy tenant takes neither the idempotency keys nor the ended updates that its neighbours need."""
 
-from __future__ import annotations
-
 import random
 from itertools import count, product
 

@@ -1,7 +1,5 @@
 """Compaction moves live undo records out of thin segments. Records that cannot be moved stay and are counted once."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

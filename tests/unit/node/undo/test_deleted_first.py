@@ -1,7 +1,5 @@
 """Eviction prefers spaces that were deleted long ago, and spaces without records retain their time of last change."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Busy spaces do not displace the undo records of idle ones, and other snapshots do not displace timed ones."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Compaction copies only the live records of a blob, and all readers handle the resulting holes."""
 
-from __future__ import annotations
-
 import random
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Stepping back through an undo window produces the same states as reading each version directly."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -5,8 +5,6 @@ partly applied entries and snapshot transfers, including transfers that the log 
 bytes of each segment must equal those of its blobs, and every record in every window must be readable.
 """
 
-from __future__ import annotations
-
 import errno
 from collections import Counter
 from functools import partial
@@ -128,7 +126,7 @@ class Follower:
         ])  # fmt: skip
         try:
             what()
-        except (FailStop, HeapFull):
+        except FailStop, HeapFull:
             self.did[f"{what.__name__} fails"] += 1
             assert what not in (self.start, self.start_full)  # a checkpoint never fails for want of room
             self.restart()

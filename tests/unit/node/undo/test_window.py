@@ -1,7 +1,5 @@
 """Undo windows and the eviction queue select the correct records, and use bounded memory."""
 
-from __future__ import annotations
-
 import sys
 
 import numpy as np

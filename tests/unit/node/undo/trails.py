@@ -1,7 +1,5 @@
 """Reconstructs the successive states of an undo window."""
 
-from __future__ import annotations
-
 from lastgood_server.node.archive.step import ReverseDelta
 
 PAGE = 4096

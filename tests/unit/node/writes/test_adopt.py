@@ -1,7 +1,5 @@
 """Tests the adoption of another space's snapshot, and the hidden spaces that receive streams."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

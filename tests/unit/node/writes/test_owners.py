@@ -1,7 +1,5 @@
 """Only the owner of a space may write to it, and a rollback does not change the owner."""
 
-from __future__ import annotations
-
 import pytest
 
 from lastgood_server.node.log.commands import (

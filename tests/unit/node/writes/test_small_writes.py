@@ -1,7 +1,5 @@
 """The fast path for small transactions produces the same results as the general path."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests the conditions, limits and effects of transactions, as well as staging, retries and the undo window."""
 
-from __future__ import annotations
-
 from zlib import crc32
 
 import pytest

@@ -1,7 +1,5 @@
 """Replacing many pages together has the same effect as writing them one by one."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """An arena that is linked to a space."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Commits and loads against a fake cluster that can lose requests and responses."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import shutil
@@ -540,7 +538,7 @@ async def test_random_operations_keep_arena_and_space_consistent(room: Room, see
                     assert room.content == bytes(arena.memory)[: len(room.content)]
             except UnknownOutcome:
                 pass
-            except (StaleEpoch, Conflict):
+            except StaleEpoch, Conflict:
                 await arena.load()
                 assert room.content.ljust(PAGES * PAGE, b"\0") == bytes(arena.memory)
         elif act < 0.85:

@@ -1,7 +1,5 @@
 """Both trackers report every written page, regardless of which thread or system call wrote it."""
 
-from __future__ import annotations
-
 import logging
 import mmap
 import os

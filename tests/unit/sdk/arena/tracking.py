@@ -1,7 +1,5 @@
 """Helpers for testing the dirty-page trackers that this kernel supports."""
 
-from __future__ import annotations
-
 import ctypes
 import mmap
 

@@ -8,7 +8,7 @@ from lastgood.memento.anything import pack_anything, pack_json_text
 
 def trade(mementos, kinds, function):
     edits = [Edit(f"p{number}", kind) for number, kind in enumerate(kinds)]
-    states = list(map(Edit.unpack, edits, mementos))
+    states = list(map(Edit.unpack, edits, mementos, strict=False))
     origins = trace_origins(edits, states)
     function(*states)
     return list(map(pack_anything, pack_states(edits, states, origins)))

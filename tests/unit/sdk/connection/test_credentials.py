@@ -1,7 +1,5 @@
 """A client's token is sent only to its endpoints, is reloaded for each request, and is never displayed."""
 
-from __future__ import annotations
-
 import asyncio
 import pickle
 

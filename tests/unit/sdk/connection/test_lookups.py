@@ -1,7 +1,5 @@
 """A slow lookup fails no call, and delays neither other names nor the end of the program."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A client stays with its cluster, or moves permanently to the successor that `lastgood recover` created."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Coroutine
 

@@ -1,7 +1,5 @@
 """Delivering messages directly, in addition to those that aiohttp reads, never loses, alters or reorders any."""
 
-from __future__ import annotations
-
 from collections import deque
 
 from hypothesis import given

@@ -1,7 +1,5 @@
 """Imports and exports of SQLite databases that are in use, or that a killed program left behind."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import sqlite3

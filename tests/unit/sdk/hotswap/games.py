@@ -1,7 +1,5 @@
 """Rules from source text, for tests of migrations."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Helpers that create asyncio hosts and swap their code."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Versions of a little game as source text, written to files by the tests."""
 
-from __future__ import annotations
-
 import queue
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """A host keeps its unsaved ticks unless another client has changed the state, and counts those that it loses."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any

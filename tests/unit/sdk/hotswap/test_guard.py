@@ -1,7 +1,5 @@
 """A swap opens its guard at the switch, and confirms it or rolls it back according to the outcome."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import threading

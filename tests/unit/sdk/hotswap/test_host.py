@@ -1,7 +1,5 @@
 """Swaps in an asyncio service restore the last good code and state after any failure of the new version."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import re

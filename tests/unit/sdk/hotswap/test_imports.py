@@ -1,7 +1,5 @@
 """A changed module is swapped together with the rules that import it, unless the program imports it too."""
 
-from __future__ import annotations
-
 import importlib
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Versions are loaded side by side with separate modules, and a failed import leaves no modules behind."""
 
-from __future__ import annotations
-
 import gc
 import os
 import re

@@ -1,7 +1,5 @@
 """A host with an arena keeps its memory, its local files and the cluster consistent, even if a swap fails."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Which calls count towards a probation or fail it, and that a good version loses no progress."""
 
-from __future__ import annotations
-
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A host with a room keeps its state in memory consistent with the cluster, even if a swap fails."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The decisions of a swap, without threads, clocks or modules."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st

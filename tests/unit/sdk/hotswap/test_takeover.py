@@ -1,7 +1,5 @@
 """Whether `migrate` runs, and with which origin, for various sequences of versions."""
 
-from __future__ import annotations
-
 import pytest
 
 from lastgood.hotswap.lineage import VERSIONS_MAX, Lineage, identify_version

@@ -1,7 +1,5 @@
 """The time budget of ticks follows from the duration and the interval of many ticks."""
 
-from __future__ import annotations
-
 import pytest
 
 from lastgood.hotswap.tick_timings import BUDGET_S_MIN, JUDGED_TICKS_MIN, RECORDED_TICKS_MAX, TickTimings

@@ -1,7 +1,5 @@
 """Helpers that create thread hosts and swap their code."""
 
-from __future__ import annotations
-
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from pathlib import Path
 from typing import Any

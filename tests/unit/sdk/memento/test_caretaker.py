@@ -1,7 +1,5 @@
 """A caretaker stores each memento atomically, even with unknown outcomes and concurrent writers."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

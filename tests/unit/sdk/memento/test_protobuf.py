@@ -1,7 +1,5 @@
 """ProtobufCodec, tested with message classes that are built at run time instead of by protoc."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """StructCodec and JsonCodec: round trips, rejected values and excluded fields."""
 
-from __future__ import annotations
-
 import asyncio
 import collections
 import contextlib

@@ -1,7 +1,5 @@
 """A memento of another schema version is either read correctly, or rejected with the field and the versions."""
 
-from __future__ import annotations
-
 from dataclasses import field, make_dataclass
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A space whose requests can end with an unknown outcome."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Any
 

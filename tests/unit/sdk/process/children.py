@@ -1,7 +1,5 @@
 """Runs a part of a test in a forked child."""
 
-from __future__ import annotations
-
 import os
 import traceback
 import warnings

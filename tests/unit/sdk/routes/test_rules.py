@@ -1,7 +1,5 @@
 """The rules of a route assign users to versions deterministically, and invalid rules are rejected."""
 
-from __future__ import annotations
-
 import json
 from uuid import UUID
 

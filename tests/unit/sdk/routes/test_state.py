@@ -1,7 +1,5 @@
 """The effect of each kind of change on the keys of a route."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

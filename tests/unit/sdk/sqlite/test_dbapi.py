@@ -1,7 +1,5 @@
 """The DB-API driver follows PEP 249 and behaves like Python's `sqlite3`."""
 
-from __future__ import annotations
-
 import datetime
 import decimal
 import sqlite3

@@ -1,7 +1,5 @@
 """SQLAlchemy, Alembic, Django, pandas and Peewee work with a database in a space."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

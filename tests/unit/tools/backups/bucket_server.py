@@ -3,8 +3,6 @@
 Its check of signatures starts from the request as it came over the wire and shares nothing with the client's.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import hashlib

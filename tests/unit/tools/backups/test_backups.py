@@ -1,7 +1,5 @@
 """Tests the memory use of restoring a chain, and the order of steps when a backup begins."""
 
-from __future__ import annotations
-
 import random
 
 import msgspec

@@ -1,7 +1,5 @@
 """A space that is deleted during a run is skipped only if the cluster no longer has its content."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

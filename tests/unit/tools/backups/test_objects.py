@@ -1,7 +1,5 @@
 """Tests object storage in directories and buckets, including S3 authentication, errors and retries."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -1,7 +1,5 @@
 """A run records every update whose writes it may contain."""
 
-from __future__ import annotations
-
 import lastgood
 from lastgood_server.tools.backups.documents import Owner
 from lastgood_server.tools.backups.open_updates import describe, unconfirmed_during_run

@@ -1,7 +1,5 @@
 """Tests the pack format, and concurrent changes to packs."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Tests the storage of a stream as a sequence of objects."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Tests that a repository remains consistent under concurrent backups, pruning, crashes and corruption."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

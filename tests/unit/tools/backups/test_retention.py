@@ -1,7 +1,5 @@
 """Tests which backups the retention rules retain."""
 
-from __future__ import annotations
-
 import random
 from datetime import UTC, datetime, timedelta
 

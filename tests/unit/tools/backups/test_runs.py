@@ -1,7 +1,5 @@
 """Tests which run is selected for a restore when several clusters share a repository."""
 
-from __future__ import annotations
-
 import random
 
 import msgspec

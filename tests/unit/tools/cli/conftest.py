@@ -1,7 +1,5 @@
 """Fixtures that run CLI commands against a fake cluster, which has its own thread."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

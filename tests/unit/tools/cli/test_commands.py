@@ -1,7 +1,5 @@
 """The effects of CLI commands on a fake cluster, and their text and JSON output."""
 
-from __future__ import annotations
-
 import base64
 import os
 from pathlib import Path

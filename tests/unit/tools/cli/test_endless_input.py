@@ -1,7 +1,5 @@
 """No command reads an endless input into memory."""
 
-from __future__ import annotations
-
 import io
 import os
 import resource

@@ -1,7 +1,5 @@
 """Exit codes and clean output of real processes."""
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

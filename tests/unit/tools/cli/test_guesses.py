@@ -1,7 +1,5 @@
 """Commands that users of other tools guess either run the intended command, or print it and run nothing."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

@@ -1,7 +1,5 @@
 """The spellings of a moment in arguments, and `rollback --to`."""
 
-from __future__ import annotations
-
 import shlex
 
 import pytest

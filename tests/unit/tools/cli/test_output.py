@@ -1,7 +1,5 @@
 """Escaping of untrusted text, status messages, time formats, and retries while guards are open."""
 
-from __future__ import annotations
-
 import io
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """The systemd units from `lastgood node --systemd-unit` and from the manual."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import shutil

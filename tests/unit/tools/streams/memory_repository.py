@@ -1,7 +1,5 @@
 """Provides an in-memory repository whose clients can be interleaved, paused and killed, and sample backups."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncIterator

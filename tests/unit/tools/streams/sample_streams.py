@@ -1,7 +1,5 @@
 """Builds and decodes sample streams without a cluster."""
 
-from __future__ import annotations
-
 import random
 
 from lastgood_server.cluster.transfer.frames import PageCodec

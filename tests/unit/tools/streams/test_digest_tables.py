@@ -1,7 +1,5 @@
 """Tests the tables of page digests that are stored with a backup."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 

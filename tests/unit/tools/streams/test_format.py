@@ -1,7 +1,5 @@
 """Tests the stream format: round trips, detection of corruption, and compatibility with the golden files."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests the selection of the pages that a stream contains."""
 
-from __future__ import annotations
-
 import random
 
 import numpy as np

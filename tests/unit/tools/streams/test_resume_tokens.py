@@ -1,7 +1,5 @@
 """Tests the formatting and parsing of resume tokens."""
 
-from __future__ import annotations
-
 import pytest
 
 from lastgood_server.tools.streams.resume_tokens import BadToken, ResumeToken, parse_token, token_text

@@ -1,7 +1,5 @@
 """Tests writing streams to named pipes and symbolic links."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

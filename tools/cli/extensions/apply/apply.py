@@ -1,7 +1,5 @@
 """`lastgood apply`: makes the cluster match a set of YAML files, either once or continuously."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from collections.abc import Awaitable, Callable, Iterator

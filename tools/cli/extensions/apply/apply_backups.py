@@ -1,7 +1,5 @@
 """Runs the scheduled backups of `lastgood apply --watch`, each in its own `lastgood backup run` process."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Mapping

@@ -5,8 +5,6 @@ its declaration changes. This preserves later changes by operators and releases:
 rolled back, and a release in progress is not disturbed.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping
 from hashlib import sha256

@@ -1,7 +1,5 @@
 """Builds the command lines with which `lastgood apply` runs releases and backups as subprocesses."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Mapping
 from typing import Any, Final

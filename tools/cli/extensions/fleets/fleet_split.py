@@ -8,12 +8,10 @@ the copies, records each cluster's role in `SPLIT_KEY`, and then deletes the mis
 - The caller writes the fleet map last, so an interrupted split starts again from the beginning.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 import lastgood
 from lastgood import requests
@@ -26,7 +24,6 @@ from lastgood.requests import KeyStep
 SPLIT_KEY: Final = "fleet/split"  # holds the role of the cluster, such as "b of a, b, c"
 SPACE_CONCURRENCY: Final = 32
 READ_BYTES: Final = 1 << 20
-T = TypeVar("T")
 MisplacedSpace = lastgood.SpaceInfo | DeletedSpace
 
 
@@ -174,7 +171,7 @@ async def _delete_copy(store: lastgood.Store, info: lastgood.SpaceInfo) -> None:
         await delete()
 
 
-async def _run_in_batches(items: Sequence[T], process: Callable[[T], Awaitable[None]]) -> None:
+async def _run_in_batches[T](items: Sequence[T], process: Callable[[T], Awaitable[None]]) -> None:
     """Processes the items in concurrent batches. An error is raised only after its whole batch has finished."""
     for start in range(0, len(items), SPACE_CONCURRENCY):
         batch = items[start : start + SPACE_CONCURRENCY]

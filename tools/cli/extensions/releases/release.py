@@ -1,7 +1,5 @@
 """`lastgood release`: introduces a new version step by step, and rolls everything back if it is bad."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import click

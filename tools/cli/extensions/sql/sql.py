@@ -1,7 +1,5 @@
 """`lastgood sql`: runs queries, changes and a shell on the SQLite database in a space."""
 
-from __future__ import annotations
-
 import functools
 import io
 import sys

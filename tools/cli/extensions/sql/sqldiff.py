@@ -3,8 +3,6 @@
 In the queries, `one` and `two` are the aliases of the two tables that are being joined.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Any, Final, Literal, NamedTuple
 

@@ -1,7 +1,5 @@
 """Formats query results in the output modes of `sqlite3`. Rows are processed in batches to limit memory use."""
 
-from __future__ import annotations
-
 import csv
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -175,7 +173,7 @@ class Style:
             is_numeric = [set(map(type, values)) <= NUMERIC_TYPES for values in zip(*first_rows, strict=True)]
 
         def draw_rows(column_texts: Iterable[Sequence[str]]) -> str:
-            padded_rows = zip(*map(_pad_column, column_texts, widths, is_numeric), strict=True)
+            padded_rows = zip(*map(_pad_column, column_texts, widths, is_numeric, strict=False), strict=True)
             return "".join([(frame.left + frame.middle.join(row) + frame.right).rstrip() + "\n" for row in padded_rows])
 
         def draw_rule(characters: str) -> str:

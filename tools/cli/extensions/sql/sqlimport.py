@@ -4,8 +4,6 @@ SQLite converts any text that looks like a number, unless the column is TEXT. Th
 declared the type. But the columns of a new table default to `ANY`, and those must not turn `007` into 7.
 """
 
-from __future__ import annotations
-
 import csv
 import re
 from collections.abc import Callable, Iterable, Iterator

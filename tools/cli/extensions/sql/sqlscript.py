@@ -1,7 +1,5 @@
 """Splits SQL scripts into statements and runs them, tracking how much of a script has been committed."""
 
-from __future__ import annotations
-
 import codecs
 import io
 import re

@@ -4,8 +4,6 @@ Line editing, history, completion and the remaining commands are inherited from 
 method is its text in `.help`, and `cmd` holds its arguments.
 """
 
-from __future__ import annotations
-
 import argparse
 import io
 import os
@@ -170,7 +168,7 @@ class Shell(apsw.shell.Shell):
         parser.add_argument("table")
         try:
             arguments = parser.parse_args(cmd)
-        except (argparse.ArgumentError, SystemExit):
+        except argparse.ArgumentError, SystemExit:
             raise self.Error("expected .import FILE TABLE") from None
 
         def warn(text: str) -> None:

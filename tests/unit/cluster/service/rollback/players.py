@@ -1,7 +1,5 @@
 """Saves and reads the gold of the players in a room of a `Leader`."""
 
-from __future__ import annotations
-
 from lastgood_server.node.log.limits import StateLimits
 from tests.unit.cluster.service.rollback.leader import Leader, shown
 

@@ -1,7 +1,5 @@
 """What a rollback, its preview and its undo report about the changes that they overwrite."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec import UNSET
 

@@ -1,7 +1,5 @@
 """The undo of a rollback restores the spaces that the rollback deleted, or the results say that it cannot."""
 
-from __future__ import annotations
-
 import pytest
 
 from lastgood.rollbacks.totals import sum_results

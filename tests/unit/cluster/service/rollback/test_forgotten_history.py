@@ -1,7 +1,5 @@
 """Rollbacks, undos and reports that need something which the cluster has forgotten."""
 
-from __future__ import annotations
-
 import pytest
 
 from lastgood import requests

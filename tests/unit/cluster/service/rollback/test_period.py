@@ -1,7 +1,5 @@
 """Selective rollbacks whose search is limited to a period."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

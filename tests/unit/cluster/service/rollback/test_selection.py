@@ -1,7 +1,5 @@
 """A selective rollback changes exactly the rooms that its filters select, for every combination of room and filter."""
 
-from __future__ import annotations
-
 from itertools import product
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """What a rollback and its preview report about the spaces and snapshots that they select."""
 
-from __future__ import annotations
-
 import inspect
 from datetime import datetime
 

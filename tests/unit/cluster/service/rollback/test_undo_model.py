@@ -10,8 +10,6 @@ also runs rollbacks that it then undoes, which the *reference* leader never sees
 To run more histories: `SEEDS=500 pytest tests/unit/cluster/service/rollback/test_undo_model.py`.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from random import Random

@@ -1,7 +1,5 @@
 """The search for good values after a partial rollback was undone. test_undo_model.py covers random histories."""
 
-from __future__ import annotations
-
 import pytest
 
 from lastgood_server.cluster.answer import ProblemError

@@ -1,7 +1,5 @@
 """Without an archive and with a full undo log, a rollback to a time restores all spaces or none."""
 
-from __future__ import annotations
-
 import pytest
 
 from lastgood_server.cluster.answer import ProblemError

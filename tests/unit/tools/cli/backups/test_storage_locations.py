@@ -1,7 +1,5 @@
 """Storage locations of backups and streams. An unsupported URL must not be treated as a directory name."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

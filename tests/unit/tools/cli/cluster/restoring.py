@@ -1,7 +1,5 @@
 """Builds cluster saves without a running cluster, and restores them."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from contextlib import closing

@@ -1,7 +1,5 @@
 """The commands wait for history only while a copy is progressing, and report what is incomplete."""
 
-from __future__ import annotations
-
 from itertools import count
 
 import pytest

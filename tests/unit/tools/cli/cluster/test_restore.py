@@ -1,7 +1,5 @@
 """`lastgood cluster restore`, on saves that are built without a running cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """`lastgood up` on a directory that has data but no local cluster."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Iterator

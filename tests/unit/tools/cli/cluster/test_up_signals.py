@@ -1,7 +1,5 @@
 """The signals that end `lastgood up`."""
 
-from __future__ import annotations
-
 import signal
 
 import pytest

@@ -1,7 +1,5 @@
 """What a file for a colleague keeps of logs and settings, and above all what it does not."""
 
-from __future__ import annotations
-
 import json
 import traceback
 

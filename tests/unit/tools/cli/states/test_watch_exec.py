@@ -1,7 +1,5 @@
 """The watcher of `lastgood watch --exec`, tested with an HTTP client that returns canned responses."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """CSV cells that a spreadsheet would evaluate are escaped on request, and reported otherwise."""
 
-from __future__ import annotations
-
 import csv
 import io
 

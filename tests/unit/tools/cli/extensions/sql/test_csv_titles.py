@@ -1,7 +1,5 @@
 """A title row above the header of a CSV file does not silently become the column names."""
 
-from __future__ import annotations
-
 import apsw
 import pytest
 

@@ -1,7 +1,5 @@
 """Row differences between two databases, including tables with application-defined functions and collations."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Scripts, dot commands and output formats of `lastgood sql`, tested on an in-memory database."""
 
-from __future__ import annotations
-
 import csv
 import io
 import sqlite3
