@@ -1,0 +1,2147 @@
+// Package lastgood is the lastgood client for Go 1.19 or later. It has no dependencies: require this module, or copy
+// this file into your project.
+//
+//	client := &lastgood.Client{Nodes: []string{"http://127.0.0.1:7801"}, Program: "game-server"}
+//	room, err := client.Room(ctx, "room-17")
+//	var state State
+//	err = room.Change(ctx, &state, func() error { state.Gold++; return nil })
+package lastgood
+
+import (
+	"bytes"
+	"context"
+	"crypto/rand"
+	"crypto/sha256"
+	"encoding/hex"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"log"
+	"net"
+	"net/http"
+	"net/url"
+	"reflect"
+	"regexp"
+	"runtime"
+	"sort"
+	"strconv"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+	"unsafe"
+)
+
+var (
+	// ErrRolledBack means that the state in memory may be corrupt. Discard it and load the room again.
+	ErrRolledBack = errors.New("lastgood: the room was rolled back")
+	// ErrConflict means that another client has saved. Load the room, and make the change again.
+	ErrConflict = errors.New("lastgood: another client has saved")
+	// ErrUnknownOutcome means that a change may or may not have been applied. Retry it, or load the room to find out.
+	ErrUnknownOutcome = errors.New("lastgood: the outcome is not known")
+	// ErrRounded means that Load or Get has rounded a number to a float64, so saving the state would change it.
+	ErrRounded = errors.New("lastgood: a number was rounded")
+	// ErrAmbiguous means that Change saved nothing, because it might have lost fields that the structs do not declare.
+	ErrAmbiguous = errors.New("lastgood: cannot preserve undeclared fields")
+)
+
+// Refused means that a request was rejected. Code is listed in docs/errors.md, or empty if a proxy rejected it.
+type Refused struct {
+	Code, Detail string
+	Epoch        int64
+	Space        string // the room that caused the error, in a call that covers several
+}
+
+func (r *Refused) Error() string {
+	return "lastgood: " + strings.TrimPrefix(r.Code+": "+r.Detail, ": ")
+}
+
+// unknownOutcomeError is both ErrUnknownOutcome and its cause, such as context.Canceled.
+type unknownOutcomeError struct{ cause error }
+
+func (u unknownOutcomeError) Error() string {
+	return ErrUnknownOutcome.Error() + ": " + u.cause.Error()
+}
+func (u unknownOutcomeError) Is(target error) bool { return target == ErrUnknownOutcome }
+func (u unknownOutcomeError) Unwrap() error        { return u.cause }
+
+// Client connects to a cluster or a fleet. It is safe for concurrent use.
+type Client struct {
+	Nodes         []string     // URLs of all nodes
+	Program       string       // the author that `lastgood changed` shows
+	Token         string       // needed if the cluster requires authentication
+	HTTP          *http.Client // optional replacement for this package's HTTP client
+	UseNumber     bool         // decode a number into an `any` as a json.Number instead of a float64
+	NoPause       bool         // Change never pauses other writers, however often it loses to them
+	preferredNode atomic.Int64 // the node that responded last
+	queues        changeQueues
+	guards        runningGuards
+}
+
+const (
+	callTimeout      = 30 * time.Second // for one call, including its retries
+	attemptTimeout   = 10 * time.Second
+	heartbeatTimeout = 5 * time.Second // a guard is rolled back after this time without a heartbeat
+	cleanupTimeout   = 2 * time.Second // for a guard's requests that must outlast its context
+	retryPause       = 100 * time.Millisecond
+	conflictPauseMin = 4 * time.Millisecond
+
+	unpausedAttempts = 3
+	writerPausesMax  = 2
+	modifyTimeMax    = time.Second             // a slower function never pauses other writers
+	writerPauseTime  = 1200 * time.Millisecond // includes time for the load and the save
+
+	atomicRoomsMax = 16
+	batchRoomsMax  = 1000
+	pageRows       = 1000
+
+	loadedCopiesMax = 64 // the loads that a handle remembers for the warning about shared handles
+
+	// This policy rejects saves without If-Match, which could reintroduce a bad state after a rollback.
+	conditionalPolicy = `{"policy": {"conditional": true}}`
+)
+
+var defaultHTTPClient = &http.Client{Transport: &http.Transport{MaxIdleConnsPerHost: 256, IdleConnTimeout: time.Minute}}
+
+// Room is a handle for the state of one space. Change and Watch are safe for concurrent use. Only one goroutine at a
+// time may use the other methods, because the handle remembers a single version.
+type Room struct {
+	client          *Client
+	name, path, id  string
+	loaded          revision     // of the last load or save through this handle
+	guardEpoch      atomic.Int64 // the epoch at which the current guard began, or 0
+	rollbackPending atomic.Bool  // a guard has failed, and its rollback may not have happened yet
+	needsPolicy     atomic.Bool  // the space still lacks conditionalPolicy
+	copies          loadedCopies
+}
+
+// revision describes the version of a state that the program has.
+type revision struct {
+	Version
+	etag    string
+	rounded string // a number that decoding could not preserve
+	partial bool   // comes from a listing, and the whole state has not been decoded
+}
+
+// save replaces the version base. Its exported fields form an element of POST /v1/states.
+type save struct {
+	Space   string          `json:"space"`
+	IfMatch string          `json:"if_match"`
+	TxID    string          `json:"tx_id,omitempty"`
+	State   json.RawMessage `json:"state"`
+	room    *Room
+	base    revision
+
+	// The progress of a save in a batch.
+	created   revision
+	err       error
+	uncertain bool // an earlier attempt may have been applied
+}
+
+// Room opens a room, creating it if necessary. Opening an existing room does not modify it.
+func (c *Client) Room(ctx context.Context, name string) (*Room, error) {
+	r, err := c.Existing(ctx, name)
+	if asRefused(err).Code != "not_found" {
+		return r, err
+	}
+	r = c.newHandle(name)
+	_, err = c.call(ctx, request{method: "PUT", path: r.path, body: []byte(conditionalPolicy)})
+	if asRefused(err).Code == "conflict" { // another client has just created it with different settings
+		r.needsPolicy.Store(true)
+	} else if err != nil {
+		return nil, err
+	}
+	return r, nil
+}
+
+// Existing opens a room. If it does not exist, the error is a *Refused with the code "not_found".
+func (c *Client) Existing(ctx context.Context, name string) (*Room, error) {
+	r := c.newHandle(name)
+	var space struct{ Policy struct{ Conditional bool } }
+	resp, err := r.get(ctx, "?holder="+r.id) // waits for the rollback of a guard whose process died
+	if err == nil {
+		err = json.Unmarshal(resp.body, &space)
+	}
+	if err != nil {
+		return nil, err
+	}
+	r.needsPolicy.Store(!space.Policy.Conditional)
+	return r, nil
+}
+
+func (c *Client) newHandle(name string) *Room {
+	return &Room{client: c, name: name, path: spacePath(name), id: randomID()}
+}
+
+// Load decodes the state into an empty value. It returns false if no state has been saved yet.
+func (r *Room) Load(ctx context.Context, state any) (found bool, err error) {
+	current, text, err := r.read(ctx, r.guardEpoch.Load())
+	if text != nil {
+		current.rounded, err = r.client.decode(text, state)
+	}
+	if err == nil {
+		r.loaded = current
+		r.copies.recordLoad(state, current.etag)
+	}
+	return text != nil && err == nil, err
+}
+
+// read returns the state, or nil if there is none, without updating the handle. An expectedEpoch of 0 accepts any epoch.
+func (r *Room) read(ctx context.Context, expectedEpoch int64) (current revision, text []byte, err error) {
+	if err = r.awaitRollback(ctx); err != nil {
+		return current, nil, err
+	}
+	resp, err := r.get(ctx, "/state")
+	if err == nil {
+		text = resp.body
+	} else if asRefused(err).Code != "not_found" || resp.header.Get("ETag") == "" {
+		return current, nil, err
+	}
+	if current, err = resp.revision(); err != nil {
+		return current, nil, err
+	}
+	// Code whose changes were rolled back may be faulty, so it must not continue with the restored state.
+	if expectedEpoch != 0 && expectedEpoch != current.Epoch {
+		return current, nil, ErrRolledBack
+	}
+	return current, text, nil
+}
+
+func (c *Client) decode(text []byte, state any) (rounded string, err error) {
+	decoder := json.NewDecoder(bytes.NewReader(text))
+	if c.UseNumber {
+		decoder.UseNumber()
+	}
+	if err = decoder.Decode(state); err != nil {
+		return "", err
+	}
+	return roundedNumber(text, state), nil
+}
+
+// Save replaces the state that this handle loaded or saved last. It returns ErrRolledBack or ErrConflict if the room
+// has changed since.
+func (r *Room) Save(ctx context.Context, state any) error {
+	s, err := r.prepareSave(ctx, state)
+	if err != nil {
+		return err
+	}
+	created, err := s.put(ctx)
+	if err == nil {
+		r.loaded = created
+		r.copies.recordSave(state, r.name)
+		r.enablePolicy(ctx)
+	}
+	return err
+}
+
+// prepareSave returns a save of the handle's version. Its ID is derived from the content, so the save is recognized if the
+// program retries it after ErrUnknownOutcome.
+func (r *Room) prepareSave(ctx context.Context, state any) (*save, error) {
+	s, err := r.newSave(r.loaded, state)
+	if err != nil {
+		return nil, err
+	}
+	sum := sha256.Sum256(append([]byte(r.id+s.IfMatch), s.State...))
+	s.TxID = hex.EncodeToString(sum[:16])
+	return s, r.readyToWrite(ctx)
+}
+
+func (r *Room) newSave(base revision, state any) (*save, error) {
+	if base.rounded != "" {
+		return nil, roundedError(base.rounded)
+	}
+	if base.partial {
+		return nil, fmt.Errorf("lastgood: load room %q, or Decode its whole listed state, before you save it", r.name)
+	}
+	body, err := json.Marshal(&state)
+	return &save{Space: r.name, IfMatch: base.etag, State: body, room: r, base: base}, err
+}
+
+// put returns the new version. If-Match prevents a retry from being applied twice, so no idempotency key is needed.
+func (s *save) put(ctx context.Context) (revision, error) {
+	path := s.room.path + "/state?tx_id=" + s.TxID
+	resp, err := s.room.client.call(ctx, request{method: "PUT", path: path, body: s.State, ifMatch: s.IfMatch})
+	if err != nil {
+		return s.findEarlierAttempt(ctx, err)
+	}
+	return resp.revision()
+}
+
+// findEarlierAttempt returns the version that an earlier attempt of a rejected save created, or an error if there is none.
+// Any save may have been sent twice, because proxies also retry requests.
+func (s *save) findEarlierAttempt(ctx context.Context, rejection error) (revision, error) {
+	if err := asOutdated(rejection); err != ErrConflict {
+		return revision{}, err
+	}
+	nextVersionQuery := fmt.Sprint("?at=lvc:", s.base.LVC+1)
+	var moment struct {
+		TxID string `json:"tx_id"`
+	}
+	resp, err := s.room.get(ctx, "/moment"+nextVersionQuery)
+	switch {
+	case err != nil:
+	case json.Unmarshal(resp.body, &moment) != nil || moment.TxID == "":
+		err = errors.New("cannot determine which client saved")
+	case moment.TxID != s.TxID:
+		return revision{}, ErrConflict
+	default:
+		if resp, err = s.room.get(ctx, "/state"+nextVersionQuery); err == nil {
+			return resp.revision()
+		}
+	}
+	return revision{}, unknownIf(true, err)
+}
+
+// enablePolicy follows a successful save, which must not be reported as failed. After an error, the next save tries
+// again.
+func (r *Room) enablePolicy(ctx context.Context) {
+	if r.needsPolicy.Load() {
+		_, err := r.client.call(ctx, request{method: "PATCH", path: r.path, body: []byte(conditionalPolicy)})
+		r.needsPolicy.Store(err != nil)
+	}
+}
+
+var hasWarnedOfSharedHandle atomic.Bool
+
+// loadedCopies detects that two objects that a handle loaded at one version are both saved, so that one overwrites the
+// other.
+type loadedCopies struct {
+	mutex  sync.Mutex
+	copies []loadedCopy // oldest first
+}
+
+type loadedCopy struct {
+	address         uintptr // not a pointer, which would keep the state in memory
+	goroutine, etag string
+	isSaved         bool
+}
+
+func (l *loadedCopies) recordLoad(state any, etag string) {
+	loaded := loadedCopy{address: addressOf(state), goroutine: goroutineID(), etag: etag}
+	l.mutex.Lock()
+	defer l.mutex.Unlock()
+	if len(l.copies) == loadedCopiesMax {
+		l.copies = l.copies[1:]
+	}
+	l.copies = append(l.copies, loaded)
+}
+
+// recordSave recognizes a pointer by its address. A state that is passed by value is taken to be the last one that the
+// calling goroutine has loaded.
+func (l *loadedCopies) recordSave(state any, name string) {
+	address := addressOf(state)
+	goroutine := ""
+	if address == 0 {
+		goroutine = goroutineID()
+	}
+	l.mutex.Lock()
+	defer l.mutex.Unlock()
+	var saved *loadedCopy
+	for i, loaded := range l.copies {
+		if address != 0 && loaded.address == address || loaded.goroutine == goroutine {
+			saved = &l.copies[i]
+		}
+	}
+	if saved == nil || saved.isSaved {
+		return
+	}
+	for _, other := range l.copies {
+		if other.isSaved && other.etag == saved.etag && !hasWarnedOfSharedHandle.Swap(true) {
+			log.Printf("lastgood: warning: two objects that were loaded at one version of room %q have both been saved, "+
+				"so the changes of one are lost. Use Change, or a separate handle for each request.", name)
+		}
+	}
+	saved.isSaved = true
+}
+
+// addressOf returns 0 unless state is a pointer.
+func addressOf(state any) uintptr {
+	if value := reflect.ValueOf(state); value.Kind() == reflect.Pointer {
+		return value.Pointer()
+	}
+	return 0
+}
+
+// Change zeroes *state, loads the room into it, calls modify and saves the result. After a conflict it starts again, so
+// modify may run more than once. If modify returns an error, nothing is saved and Change returns that error.
+// Stored fields that the structs do not declare are preserved, or else the error is ErrAmbiguous.
+func (r *Room) Change(ctx context.Context, state any, modify func() error) error {
+	return r.client.Change(ctx, []*Room{r}, []any{state}, modify)
+}
+
+// Change is like Room.Change for up to 16 rooms, and saves either all of them or none. states has one pointer per room.
+func (c *Client) Change(ctx context.Context, rooms []*Room, states []any, modify func() error) error {
+	names, err := c.sortedNames(rooms, states, 1, atomicRoomsMax)
+	if err != nil {
+		return err
+	}
+	bases := make([]revision, len(rooms))
+	seenPointers := map[any]bool{}
+	for i, r := range rooms {
+		if target := reflect.ValueOf(states[i]); target.Kind() != reflect.Pointer || target.IsNil() || seenPointers[states[i]] {
+			return fmt.Errorf("lastgood: invalid state (%T) for room %q: each room needs its own non-nil pointer", states[i], r.name)
+		}
+		seenPointers[states[i]] = true
+		bases[i].Epoch = c.guards.epoch(r.name) // the guard may fail while this call is queued
+	}
+	deadline := time.Now().Add(callTimeout)
+	for _, name := range names { // the fixed order prevents deadlocks
+		release, err := c.queues.acquire(ctx, name, deadline)
+		if err != nil {
+			return err
+		}
+		defer release()
+	}
+	pause := writerPause{rooms: append([]*Room{}, rooms...)}
+	defer pause.end()
+	var modifyTime time.Duration
+	backoff := conflictPauseMin
+	for conflicts := 0; ; conflicts++ {
+		txID := randomID()
+		if !c.NoPause && conflicts >= unpausedAttempts && modifyTime <= modifyTimeMax {
+			pause.begin(ctx, txID)
+		}
+		loaded, err := c.loadAll(ctx, rooms, bases, states)
+		if err != nil {
+			return err
+		}
+		started := time.Now()
+		if err = modify(); err != nil {
+			return err
+		}
+		modifyTime = time.Since(started)
+		saves := make([]*save, len(rooms))
+		for i, r := range rooms {
+			if saves[i], err = r.newSave(bases[i], states[i]); err != nil {
+				return err
+			}
+		}
+		if err = restoreUndeclared(loaded, saves, states); err != nil {
+			return err
+		}
+		if pause.contendedName, err = c.saveAtomically(ctx, saves, txID); err == nil {
+			pause.isPaused = nil // the save has ended the pauses
+		}
+		if err != ErrConflict || time.Now().After(deadline) {
+			return err
+		}
+		pause.end()
+		if backoff > retryPause {
+			backoff = retryPause
+		}
+		sleep(ctx, backoff*time.Duration(randomBytes()[0])/256) // math/rand is not seeded before Go 1.20
+		backoff *= 2
+	}
+}
+
+// loadAll replaces the states and their bases, and returns the result of loadedObjects.
+func (c *Client) loadAll(ctx context.Context, rooms []*Room, bases []revision, states []any) ([][]*object, error) {
+	texts := make([][]byte, len(rooms))
+	errs := make([]error, len(rooms))
+	runConcurrently(len(rooms), func(i int) { bases[i], texts[i], errs[i] = rooms[i].read(ctx, bases[i].Epoch) })
+	for i, err := range errs {
+		target := reflect.ValueOf(states[i]).Elem()
+		target.Set(reflect.Zero(target.Type()))
+		if texts[i] == nil {
+			texts[i] = []byte("null")
+		} else {
+			bases[i].rounded, err = c.decode(texts[i], states[i])
+		}
+		if err != nil {
+			return nil, err
+		}
+	}
+	return loadedObjects(rooms, texts, states)
+}
+
+// saveAtomically also returns the room that caused a conflict, if there are several.
+func (c *Client) saveAtomically(ctx context.Context, saves []*save, txID string) (contendedName string, err error) {
+	if len(saves) == 1 {
+		saves[0].TxID = txID
+		_, err = saves[0].put(ctx)
+	} else {
+		_, err = c.postStates(ctx, "", map[string]any{"tx_id": txID, "saves": saves})
+		refused := asRefused(err)
+		if refused.Code == "conflict" && refused.Space != "" { // without Space, the cluster's feature level is too low
+			return refused.Space, ErrConflict
+		}
+		contendedName = refused.Space
+		err = unknownIf(refused.Code == "gone", asOutdated(err))
+	}
+	return contendedName, err
+}
+
+// writerPause delays other writers for a Change that keeps losing to them. Correctness still rests on If-Match.
+type writerPause struct {
+	rooms               []*Room
+	isPaused            []bool // by room; also true if the request had no response
+	contendedName, txID string
+	pauseCount          int
+}
+
+// begin pauses the contended room first. If another call has paused it, pausing the others would be useless.
+func (p *writerPause) begin(ctx context.Context, txID string) {
+	if p.pauseCount == writerPausesMax {
+		return
+	}
+	sort.SliceStable(p.rooms, func(a, _ int) bool { return p.rooms[a].name == p.contendedName })
+	p.txID = txID
+	p.isPaused = make([]bool, len(p.rooms))
+	p.request(ctx, 0, writerPauseTime)
+	if p.isPaused[0] {
+		p.pauseCount++
+		runConcurrently(len(p.rooms)-1, func(i int) { p.request(ctx, i+1, writerPauseTime) })
+	}
+}
+
+// end also works after the call's context has ended. If it fails, the pauses still expire.
+func (p *writerPause) end() {
+	runConcurrently(len(p.isPaused), func(i int) {
+		if p.isPaused[i] {
+			p.request(context.Background(), i, 0)
+		}
+	})
+	p.isPaused = nil
+}
+
+// request is not retried, because the change can continue without a pause.
+func (p *writerPause) request(ctx context.Context, i int, duration time.Duration) {
+	c := p.rooms[i].client
+	body, _ := json.Marshal(map[string]any{"tx_id": p.txID, "seconds": duration.Seconds(), "replace": false})
+	post := request{method: "POST", path: p.rooms[i].path + "/pause", body: body, timeout: writerPauseTime}
+	resp, _ := c.attempt(ctx, c.Nodes[c.preferredNode.Load()%int64(len(c.Nodes))], post)
+	p.isPaused[i] = resp.status/100 != 4
+}
+
+// runConcurrently runs work concurrently for each index below count, and waits.
+func runConcurrently(count int, work func(i int)) {
+	var running sync.WaitGroup
+	running.Add(count)
+	for i := 0; i < count; i++ {
+		go func(i int) {
+			defer running.Done()
+			work(i)
+		}(i)
+	}
+	running.Wait()
+}
+
+func (c *Client) postStates(ctx context.Context, cluster string, fields map[string]any) (response, error) {
+	body, err := json.Marshal(fields)
+	if err != nil {
+		return response{}, err
+	}
+	post := request{method: "POST", path: "/states", body: body, cluster: cluster}
+	if fields["atomic"] == false {
+		post.timeout = 2 * attemptTimeout
+	}
+	return c.call(ctx, post)
+}
+
+// sortedNames validates the arguments of a call that covers several rooms.
+func (c *Client) sortedNames(rooms []*Room, states []any, atLeast, atMost int) ([]string, error) {
+	if len(rooms) < atLeast || len(rooms) > atMost {
+		return nil, fmt.Errorf("lastgood: expected %d to %d rooms, but got %d", atLeast, atMost, len(rooms))
+	}
+	if len(states) != len(rooms) {
+		return nil, fmt.Errorf("lastgood: expected one state for each of the %d rooms, but got %d", len(rooms), len(states))
+	}
+	names := make([]string, len(rooms))
+	for i, r := range rooms {
+		if r == nil || r.client != c {
+			return nil, fmt.Errorf("lastgood: rooms[%d] is not a room that this client has opened or listed", i)
+		}
+		names[i] = r.name
+	}
+	sort.Strings(names)
+	for i := 1; i < len(names); i++ {
+		if names[i] == names[i-1] {
+			return nil, fmt.Errorf("lastgood: room %q appears more than once in the call", names[i])
+		}
+	}
+	return names, nil
+}
+
+// changeQueues runs a client's changes of each room one at a time. This only avoids conflicts; correctness rests on
+// If-Match.
+type changeQueues struct {
+	mutex  sync.Mutex
+	byName map[string]*changeQueue
+}
+
+type changeQueue struct {
+	turn    chan struct{}   // full while a change runs
+	members map[string]bool // the goroutines that hold the turn or wait for it
+}
+
+func (q *changeQueues) acquire(ctx context.Context, name string, deadline time.Time) (release func(), err error) {
+	caller := goroutineID()
+	q.mutex.Lock()
+	if q.byName == nil {
+		q.byName = map[string]*changeQueue{}
+	}
+	if q.byName[name] == nil {
+		q.byName[name] = &changeQueue{make(chan struct{}, 1), map[string]bool{}}
+	}
+	queue := q.byName[name]
+	nested := queue.members[caller]
+	queue.members[caller] = true
+	q.mutex.Unlock()
+	if nested {
+		return nil, fmt.Errorf("lastgood: nested Change of room %q: modify the state of the outer call instead", name)
+	}
+	leave := func() {
+		q.mutex.Lock()
+		defer q.mutex.Unlock()
+		delete(queue.members, caller)
+		if len(queue.members) == 0 {
+			delete(q.byName, name)
+		}
+	}
+	timeout := time.NewTimer(time.Until(deadline))
+	defer timeout.Stop()
+	select {
+	case queue.turn <- struct{}{}:
+		return func() { <-queue.turn; leave() }, nil
+	case <-ctx.Done():
+		err = ctx.Err()
+	case <-timeout.C:
+		detail := fmt.Sprintf("waited %v for this client's other changes of room %q; nothing was saved", callTimeout, name)
+		err = &Refused{Code: "rate_limited", Detail: detail, Space: name}
+	}
+	leave()
+	return nil, err
+}
+
+// goroutineID identifies the caller, so that a nested Change fails instead of waiting for itself. The function of a
+// Change receives no context that could carry this information.
+func goroutineID() string {
+	var trace [40]byte // begins with "goroutine 17 [running]:"
+	length := runtime.Stack(trace[:], false)
+	id, _, _ := strings.Cut(strings.TrimPrefix(string(trace[:length]), "goroutine "), " ")
+	return id
+}
+
+// SaveBatch saves up to 1,000 rooms in one request. Each save succeeds or fails independently, like Room.Save, and
+// failures has the errors by room name. If err is not nil, it applies to all rooms.
+func (c *Client) SaveBatch(ctx context.Context, rooms []*Room, states []any) (failures map[string]error, err error) {
+	if _, err = c.sortedNames(rooms, states, 0, batchRoomsMax); err != nil || len(rooms) == 0 {
+		return nil, err
+	}
+	saves := make([]*save, len(rooms))
+	for i, r := range rooms {
+		if saves[i], err = r.prepareSave(ctx, states[i]); err != nil {
+			return nil, fmt.Errorf("room %q: %w", r.name, err)
+		}
+	}
+	if err = c.sendBatch(ctx, saves, "", time.Now().Add(callTimeout)); err != nil {
+		return nil, err
+	}
+	// The follow-up requests share one timeout, so that an outage does not cost a timeout for each room.
+	ctx, cancel := context.WithTimeout(ctx, callTimeout)
+	defer cancel()
+	failures = map[string]error{}
+	for _, s := range saves {
+		if s.err != nil {
+			if s.created, s.err = s.findEarlierAttempt(ctx, s.err); s.err != nil {
+				failures[s.Space] = s.err
+			}
+		}
+	}
+	for i, s := range saves {
+		if s.err == nil {
+			s.room.loaded = s.created
+			s.room.copies.recordSave(states[i], s.Space)
+			s.room.enablePolicy(ctx)
+		}
+	}
+	return failures, nil
+}
+
+// sendBatch sets created or err in each save. Saves that failed temporarily, or that belong to another cluster of a
+// fleet, are sent again. It returns an error only if the first request fails as a whole.
+func (c *Client) sendBatch(ctx context.Context, saves []*save, cluster string, deadline time.Time) error {
+	resp, err := c.postStates(ctx, cluster, map[string]any{"atomic": false, "saves": saves})
+	if err != nil {
+		return err
+	}
+	var result struct {
+		Saved []struct {
+			Refused
+			Status        int
+			ETag, Cluster string
+		}
+	}
+	if json.Unmarshal(resp.body, &result) != nil || len(result.Saved) != len(saves) {
+		return unknownOutcomeError{errors.New("the response does not have one result for each save")}
+	}
+	retriesByCluster := map[string][]*save{}
+	for i, s := range saves {
+		s.uncertain = s.uncertain || resp.uncertain
+		switch row := &result.Saved[i]; {
+		case row.Status == 200:
+			s.created, s.err = parseETag(row.ETag)
+		case isConclusive(row.Status):
+			s.err = &row.Refused
+		case row.Cluster != "" && cluster == "":
+			retriesByCluster[row.Cluster] = append(retriesByCluster[row.Cluster], s)
+		case isPermanent(row.Status):
+			s.err = unknownIf(s.uncertain, &row.Refused)
+		default:
+			s.uncertain = s.uncertain || mayBeApplied(row.Status, &row.Refused)
+			s.err = unknownIf(s.uncertain, &row.Refused)
+			if time.Now().Before(deadline) {
+				retriesByCluster[cluster] = append(retriesByCluster[cluster], s)
+			}
+		}
+	}
+	var sending sync.WaitGroup // a cluster that is down must not delay the saves in the others
+	for targetCluster, retries := range retriesByCluster {
+		sending.Add(1)
+		go func(targetCluster string, retries []*save) {
+			defer sending.Done()
+			if targetCluster == cluster {
+				sleep(ctx, retryPause)
+			}
+			if err := c.sendBatch(ctx, retries, targetCluster, deadline); err != nil {
+				for _, s := range retries {
+					s.err = unknownIf(s.uncertain, err)
+				}
+			}
+		}(targetCluster, retries)
+	}
+	sending.Wait()
+	return nil
+}
+
+// Listed is one room of a listing.
+type Listed struct {
+	Space   string          `json:"space"`
+	ETag    string          `json:"etag"`
+	Changed time.Time       `json:"changed"`         // zero if unknown
+	State   json.RawMessage `json:"state,omitempty"` // nil if the path is absent or the state exceeds 4 MiB
+	Room    *Room           `json:"-"`               // a handle at the listed version; call Decode before you save it
+	isPart  bool            // State is only a part of the room's state
+}
+
+// Decode decodes State into an empty value, like Room.Load.
+func (l Listed) Decode(state any) error {
+	if l.State == nil {
+		return fmt.Errorf("lastgood: the listing has no state for room %q: the path is absent or the state exceeds 4 MiB", l.Space)
+	}
+	rounded, err := l.Room.client.decode(l.State, state)
+	if err == nil && !l.isPart && l.Room.loaded.etag == l.ETag {
+		l.Room.loaded.rounded = rounded
+		l.Room.loaded.partial = false
+	}
+	return err
+}
+
+// States calls visit, in the order of names, for each room that has the prefix and matches the condition where. Both
+// may be empty. If visit returns an error, States stops and returns it.
+func (c *Client) States(ctx context.Context, prefix, where string, visit func(Listed) error) error {
+	return c.StateParts(ctx, prefix, where, "", visit)
+}
+
+// StateParts is like States, but lists only the part of each state at path, a JSON pointer such as "/seats".
+func (c *Client) StateParts(ctx context.Context, prefix, where, path string, visit func(Listed) error) error {
+	_, err := c.List(ctx, prefix, where, path, visit)
+	return err
+}
+
+// ListCounts describes how complete a listing is.
+type ListCounts struct {
+	Seen    int // spaces that were examined
+	Unknown int // those that were skipped, because they have no readable state or the condition does not apply
+}
+
+// List is like StateParts, and also reports how many spaces were skipped. An empty path lists whole states.
+func (c *Client) List(ctx context.Context, prefix, where, path string, visit func(Listed) error) (ListCounts, error) {
+	list := listing{client: c, prefix: prefix, where: where, path: path, cursors: []*cursor{{}}}
+	err := list.visitAll(ctx, visit)
+	return list.counts, err
+}
+
+func (l *listing) visitAll(ctx context.Context, visit func(Listed) error) (err error) {
+	for {
+		var lowest *cursor
+		for i := 0; i < len(l.cursors); i++ { // the first page may add cursors
+			candidate := l.cursors[i]
+			for len(candidate.rows) == 0 && !candidate.done {
+				if err = l.loadNextPage(ctx, candidate); err != nil {
+					return err
+				}
+			}
+			if len(candidate.rows) > 0 && (lowest == nil || candidate.rows[0].Space < lowest.rows[0].Space) {
+				lowest = candidate
+			}
+		}
+		if lowest == nil {
+			return nil
+		}
+		row := lowest.rows[0]
+		lowest.rows = lowest.rows[1:]
+		row.Room = l.client.newHandle(row.Space)
+		row.isPart = l.path != ""
+		if row.Room.loaded, err = parseETag(row.ETag); err != nil {
+			return err
+		}
+		row.Room.loaded.partial = true
+		if err = visit(row); err != nil {
+			return err
+		}
+	}
+}
+
+// listing has one cursor for each cluster of a fleet, because a node lists only its own cluster.
+type listing struct {
+	client              *Client
+	prefix, where, path string
+	cursors             []*cursor
+	counts              ListCounts
+	otherClusters       map[string]bool // the clusters other than the one that returned the first page
+}
+
+type cursor struct {
+	cluster, after string
+	rows           []Listed
+	done           bool
+}
+
+func (l *listing) loadNextPage(ctx context.Context, position *cursor) error {
+	query := url.Values{"limit": {strconv.Itoa(pageRows)}}
+	for name, value := range map[string]string{"prefix": l.prefix, "where": l.where, "path": l.path, "after": position.after} {
+		if value != "" {
+			query.Set(name, value)
+		}
+	}
+	resp, err := l.client.call(ctx, request{method: "GET", path: "/states?" + query.Encode(), cluster: position.cluster})
+	if err != nil {
+		return err
+	}
+	isFirstPage := l.otherClusters == nil
+	if isFirstPage {
+		l.otherClusters = map[string]bool{}
+	}
+	for _, entry := range strings.Fields(resp.header.Get("Lastgood-Missing-Clusters")) {
+		name, _, _ := strings.Cut(entry, "=")
+		if isFirstPage {
+			l.otherClusters[name] = true
+			l.cursors = append(l.cursors, &cursor{cluster: name})
+		} else if !l.otherClusters[name] {
+			// A failover has led to another cluster, which reports the intended one as missing. Ask again by name.
+			position.cluster = name
+			return nil
+		}
+	}
+	var page struct {
+		ListCounts
+		States []Listed
+		Next   *string
+	}
+	err = json.Unmarshal(resp.body, &page)
+	l.counts.Seen += page.Seen
+	l.counts.Unknown += page.Unknown
+	position.rows = page.States
+	position.done = page.Next == nil
+	if !position.done {
+		position.after = *page.Next
+	}
+	return err
+}
+
+// Get decodes the state of a room into an empty value. It returns false if the room does not exist or has no state, and
+// ErrRounded if decoding has rounded a number. Do not Put a state that derives from the result, because that could undo
+// a rollback. Use Change.
+func (c *Client) Get(ctx context.Context, name string, state any) (found bool, err error) {
+	if err = checkName(name); err != nil {
+		return false, err
+	}
+	resp, err := c.call(ctx, request{method: "GET", path: spacePath(name) + "/state"})
+	if asRefused(err).Code == "not_found" {
+		return false, nil
+	} else if err != nil {
+		return false, err
+	}
+	rounded, err := c.decode(resp.body, state)
+	if rounded != "" {
+		err = roundedError(rounded)
+	}
+	return err == nil, err
+}
+
+// Delete deletes a room, whatever its version, and reports whether it existed.
+func (c *Client) Delete(ctx context.Context, name string) (existed bool, err error) {
+	err = c.writeByName(ctx, name, "", url.Values{}, request{method: "DELETE", idempotencyKey: randomID()})
+	if asRefused(err).Code == "not_found" {
+		return false, nil
+	}
+	return err == nil, err
+}
+
+// Put replaces the state of a room, and creates the room if necessary. It never takes effect twice, but does not detect
+// concurrent saves or rollbacks. If the room has the conditional policy, the error has the code "precondition_required".
+func (c *Client) Put(ctx context.Context, name string, state any) error {
+	return c.put(ctx, name, state, false)
+}
+
+// PutIfAbsent is like Put, but keeps an existing state.
+func (c *Client) PutIfAbsent(ctx context.Context, name string, state any) (stored bool, err error) {
+	if err = c.put(ctx, name, state, true); asRefused(err).Code == "precondition_failed" {
+		return false, nil
+	}
+	return err == nil, err
+}
+
+// put can retry safely, because the cluster remembers its tx_id for five minutes, much longer than callTimeout.
+func (c *Client) put(ctx context.Context, name string, state any, ifAbsent bool) error {
+	body, err := json.Marshal(&state)
+	if err != nil {
+		return err
+	}
+	query := url.Values{"create": {"true"}, "tx_id": {randomID()}}
+	return c.writeByName(ctx, name, "/state", query, request{method: "PUT", body: body, ifAbsent: ifAbsent})
+}
+
+// writeByName sends a write that has no version. During a guard of the room, it requires the epoch of that guard.
+func (c *Client) writeByName(ctx context.Context, name, suffix string, query url.Values, write request) error {
+	if err := checkName(name); err != nil {
+		return err
+	}
+	epoch := c.guards.epoch(name)
+	if epoch != 0 {
+		query.Set("epoch", fmt.Sprint(epoch))
+	}
+	write.path = strings.TrimSuffix(spacePath(name)+suffix+"?"+query.Encode(), "?")
+	_, err := c.call(ctx, write)
+	if refused := asRefused(err); epoch != 0 && refused.Code == "stale_epoch" && refused.Epoch != 0 {
+		return ErrRolledBack
+	}
+	return err
+}
+
+// checkName rejects the names that would select another route, or that a proxy could remove from the path.
+func checkName(name string) error {
+	if name == "" || name == "." || name == ".." {
+		return &Refused{Code: "bad_request", Detail: fmt.Sprintf("invalid room name %q", name)}
+	}
+	return nil
+}
+
+func spacePath(name string) string { return "/spaces/" + url.PathEscape(name) }
+
+// SpaceName returns a valid room name for any non-empty key, such as "ann~40example.org" for "ann@example.org".
+func SpaceName(key string) string {
+	const lengthMax = 128
+	var name strings.Builder
+	for i, char := range []byte(key) {
+		isAlphanumeric := 'a' <= char && char <= 'z' || 'A' <= char && char <= 'Z' || '0' <= char && char <= '9'
+		if isAlphanumeric || i > 0 && strings.IndexByte("._:-", char) >= 0 {
+			name.WriteByte(char)
+		} else {
+			fmt.Fprintf(&name, "~%02X", char)
+		}
+	}
+	if name.Len() <= lengthMax {
+		return name.String()
+	}
+	digest := sha256.Sum256([]byte(key))
+	suffix := "~~" + hex.EncodeToString(digest[:16])
+	return name.String()[:lengthMax-len(suffix)] + suffix
+}
+
+// SpaceKey reverses SpaceName. It returns false if the name was shortened, or is not the name of any key.
+func SpaceKey(name string) (key string, ok bool) {
+	key, err := url.PathUnescape(strings.ReplaceAll(name, "~", "%"))
+	if err != nil || key == "" || SpaceName(key) != name {
+		return "", false
+	}
+	return key, true
+}
+
+// Delete deletes the room if it still has the version that this handle loaded or saved last. Otherwise it returns
+// ErrRolledBack or ErrConflict. It succeeds if the room has already been deleted.
+func (r *Room) Delete(ctx context.Context) error {
+	err := r.readyToWrite(ctx)
+	if err == nil {
+		_, err = r.client.call(ctx, request{method: "DELETE", path: r.path, ifMatch: r.loaded.etag, idempotencyKey: randomID()})
+	}
+	if asRefused(err).Code == "not_found" {
+		return nil
+	}
+	return asOutdated(err)
+}
+
+// Guard runs block. The room is rolled back to its current state if block fails, panics or takes longer than deadline,
+// if ctx ends, or if this process dies. Guard then returns an error, and the room must be loaded again.
+func (r *Room) Guard(ctx context.Context, label string, deadline time.Duration, block func() error) error {
+	if err := r.awaitRollback(ctx); err != nil {
+		return err
+	}
+	// This request outlasts ctx, because an update that was opened without our knowledge would roll back later saves.
+	holderCtx, stop := withGracePeriod(ctx, cleanupTimeout)
+	defer stop()
+	holder := map[string]any{"id": randomID(), "lost_s": heartbeatTimeout.Seconds()}
+	body, _ := json.Marshal(map[string]any{"label": label, "deadline_s": deadline.Seconds(), "holder": holder})
+	resp, err := r.client.call(holderCtx, request{method: "POST", path: r.path + "/updates", body: body, idempotencyKey: randomID()})
+	var opened struct{ ID int64 }
+	if err == nil {
+		err = json.Unmarshal(resp.body, &opened)
+	}
+	if err != nil {
+		r.rollbackPending.Store(errors.Is(err, ErrUnknownOutcome))
+		if ctx.Err() != nil {
+			return ctx.Err()
+		}
+		return err
+	}
+	updatePath := fmt.Sprint(r.path, "/updates/", opened.ID)
+	go func() {
+		for sleep(holderCtx, heartbeatTimeout/4) {
+			_, _ = r.client.call(holderCtx, request{method: "POST", path: updatePath + "/hold", timeout: heartbeatTimeout / 4})
+		}
+	}()
+	confirmed := false
+	r.guardEpoch.Store(resp.epoch())
+	guard := &runningGuard{name: r.name, epoch: resp.epoch()}
+	r.client.guards.add(guard)
+	defer r.client.guards.remove(guard)
+	defer func() {
+		stop()
+		r.rollbackPending.Store(!confirmed)
+		r.guardEpoch.Store(0)
+		if !confirmed {
+			abortCtx, cancel := context.WithTimeout(context.Background(), cleanupTimeout)
+			defer cancel()
+			// If this fails, the missing heartbeats end the update.
+			_, _ = r.client.call(abortCtx, request{method: "POST", path: updatePath + "/abort", idempotencyKey: randomID()})
+		}
+	}()
+	if err = ctx.Err(); err == nil {
+		err = block()
+	}
+	if err == nil {
+		_, err = r.client.call(ctx, request{method: "POST", path: updatePath + "/confirm", idempotencyKey: randomID()})
+		if refused := asRefused(err); refused.Code == "conflict" {
+			refused.Detail = "the guard has rolled the room back: " + refused.Detail
+		}
+	}
+	confirmed = err == nil
+	return err
+}
+
+// runningGuards makes a client's writes to a room fail between the rollback of its guard and the end of the block. This
+// applies to all goroutines, because Go cannot determine which of them work for the block.
+type runningGuards struct {
+	mutex  sync.Mutex
+	byName map[string][]*runningGuard // oldest first; a block can still be running when the next guard begins
+}
+
+type runningGuard struct {
+	name  string
+	epoch int64
+}
+
+func (g *runningGuards) add(guard *runningGuard) {
+	g.mutex.Lock()
+	defer g.mutex.Unlock()
+	if g.byName == nil {
+		g.byName = map[string][]*runningGuard{}
+	}
+	g.byName[guard.name] = append(g.byName[guard.name], guard)
+}
+
+func (g *runningGuards) remove(guard *runningGuard) {
+	g.mutex.Lock()
+	defer g.mutex.Unlock()
+	guards := g.byName[guard.name]
+	delete(g.byName, guard.name)
+	for _, other := range guards {
+		if other != guard {
+			g.byName[guard.name] = append(g.byName[guard.name], other)
+		}
+	}
+}
+
+// epoch returns the epoch that a write to this room requires, or 0 if the room has no guard.
+func (g *runningGuards) epoch(name string) int64 {
+	g.mutex.Lock()
+	defer g.mutex.Unlock()
+	if guards := g.byName[name]; len(guards) > 0 {
+		return guards[0].epoch
+	}
+	return 0
+}
+
+// Version is a version of a room. A rollback changes Epoch.
+type Version struct{ Epoch, LVC int64 }
+
+// Watch calls changed with the current version, then with the newest one after each change, until ctx ends.
+func (r *Room) Watch(ctx context.Context, changed func(Version)) error {
+	var waitQuery string
+	var lastVersion Version
+	for {
+		path := "/watch?space=" + url.QueryEscape(r.name) + waitQuery
+		resp, err := r.client.call(ctx, request{method: "GET", path: path})
+		var changes struct {
+			Index  int64
+			Spaces []Version
+		}
+		if err == nil {
+			err = json.Unmarshal(resp.body, &changes)
+		}
+		if ctx.Err() != nil {
+			return ctx.Err()
+		} else if err != nil {
+			return err
+		}
+		waitQuery = fmt.Sprint("&wait=5s&index=", changes.Index)
+		if changes.Spaces == nil {
+			waitQuery = "" // the index is too old, so start again
+		}
+		for _, version := range changes.Spaces {
+			if version != lastVersion {
+				lastVersion = version
+				changed(version)
+			}
+		}
+	}
+}
+
+func (r *Room) get(ctx context.Context, suffix string) (response, error) {
+	return r.client.call(ctx, request{method: "GET", path: r.path + suffix})
+}
+
+func (r *Room) readyToWrite(ctx context.Context) error {
+	if r.loaded.etag == "" {
+		return errors.New("lastgood: load the room before you save or delete it")
+	}
+	// The node rejects an older epoch. A newer one was loaded after the guard had been rolled back.
+	if epoch := r.client.guards.epoch(r.name); epoch != 0 && r.loaded.Epoch > epoch {
+		return ErrRolledBack
+	}
+	return r.awaitRollback(ctx)
+}
+
+// awaitRollback waits for the rollback of a failed guard. It also returns an error if ctx has ended.
+func (r *Room) awaitRollback(ctx context.Context) error {
+	if !r.rollbackPending.Load() {
+		return ctx.Err()
+	}
+	_, err := r.get(ctx, "?holder="+r.id)
+	r.rollbackPending.Store(err != nil)
+	return err
+}
+
+type request struct {
+	method, path   string
+	body           []byte
+	ifMatch        string
+	ifAbsent       bool
+	idempotencyKey string        // a request with an idempotency key is applied once, no matter how often it is sent
+	cluster        string        // selects a cluster of a fleet
+	timeout        time.Duration // of one attempt
+}
+
+type response struct {
+	status    int // 0 if no node responded
+	header    http.Header
+	body      []byte
+	uncertain bool // an earlier attempt may have been applied
+}
+
+func (r response) revision() (parsed revision, err error) {
+	// A compressing proxy adds W/, which nodes before 0.6 reject.
+	parsed.etag = strings.TrimPrefix(r.header.Get("ETag"), "W/")
+	parsed.Epoch = r.epoch()
+	parsed.LVC, err = strconv.ParseInt(r.header.Get("X-Lastgood-LVC"), 10, 64)
+	return parsed, err
+}
+
+func (r response) epoch() int64 {
+	epoch, _ := strconv.ParseInt(r.header.Get("X-Lastgood-Epoch"), 10, 64)
+	return epoch
+}
+
+// parseETag reads the ETag of a state, which is "UID-EPOCH-LVC".
+func parseETag(etag string) (revision, error) {
+	parsed := revision{etag: etag}
+	if _, err := fmt.Sscanf(etag, `"%d-%d-%d"`, new(uint64), &parsed.Epoch, &parsed.LVC); err != nil {
+		return parsed, fmt.Errorf("lastgood: invalid ETag %q in the response: %w", etag, err)
+	}
+	return parsed, nil
+}
+
+// isConclusive reports whether a node returns this status to a retry only if no earlier attempt is in effect.
+func isConclusive(status int) bool { return status == 404 || status == 409 || status == 412 }
+
+func isPermanent(status int) bool {
+	return status == 507 || (status != 0 && status < 500 && status != 429)
+}
+
+func mayBeApplied(status int, err error) bool {
+	return status != 429 && asRefused(err).Code != "no_leader"
+}
+
+func unknownIf(uncertain bool, err error) error {
+	if uncertain && !errors.Is(err, ErrUnknownOutcome) {
+		return unknownOutcomeError{err}
+	}
+	return err
+}
+
+// asOutdated converts a failed If-Match condition to ErrRolledBack or ErrConflict.
+func asOutdated(err error) error {
+	switch refused := asRefused(err); {
+	case refused.Code != "precondition_failed":
+		return err
+	case refused.Epoch != 0:
+		return ErrRolledBack
+	}
+	return ErrConflict
+}
+
+// misconfigured matches the errors of net/http that a retry cannot fix. Most of them have no type.
+var misconfigured = regexp.MustCompile(`x509: |remote error: tls: .*certificate|HTTP response to HTTPS|` +
+	`invalid header field|unsupported protocol scheme|no Host in request|^parse "`)
+
+// call sends a request to each node in turn until one gives a final response, which it returns even with a *Refused.
+func (c *Client) call(ctx context.Context, r request) (response, error) {
+	if len(c.Nodes) == 0 {
+		return response{}, errors.New("lastgood: Nodes is empty")
+	}
+	var (
+		uncertain      bool // an attempt may have been applied
+		unreachedCount int  // consecutive attempts that reached no node
+		configError    error
+	)
+	deadline := time.Now().Add(callTimeout)
+	for nodeIndex := c.preferredNode.Load(); ctx.Err() == nil; nodeIndex++ {
+		resp, err := c.attempt(ctx, c.Nodes[nodeIndex%int64(len(c.Nodes))], r)
+		var networkError *net.OpError
+		switch status := resp.status; {
+		case err == nil, isConclusive(status) && asRefused(err).Code != "":
+			resp.uncertain = uncertain
+			c.preferredNode.Store(nodeIndex)
+			return resp, err
+		case isPermanent(status):
+			return resp, unknownIf(uncertain, err)
+		case status == 0 && misconfigured.MatchString(err.Error()):
+			unreachedCount++
+			configError = err
+		case errors.As(err, &networkError) && networkError.Op == "dial":
+			unreachedCount++
+		default:
+			unreachedCount = 0
+			configError = nil
+			uncertain = uncertain || (r.method != "GET" && mayBeApplied(status, err))
+		}
+		if configError != nil && unreachedCount >= len(c.Nodes) { // the certificate may have expired on only one node
+			return response{}, unknownIf(uncertain, configError)
+		}
+		c.preferredNode.CompareAndSwap(nodeIndex, nodeIndex+1)
+		if sleep(ctx, retryPause) && time.Now().After(deadline) {
+			return response{}, fmt.Errorf("%w: %s %s: %v", ErrUnknownOutcome, r.method, r.path, err)
+		}
+	}
+	return response{}, unknownIf(uncertain, ctx.Err())
+}
+
+func (c *Client) attempt(ctx context.Context, node string, r request) (response, error) {
+	if r.timeout == 0 {
+		r.timeout = attemptTimeout
+	}
+	ctx, cancel := context.WithTimeout(ctx, r.timeout)
+	defer cancel()
+	outgoing, err := http.NewRequestWithContext(ctx, r.method, strings.TrimSuffix(node, "/")+"/v1"+r.path, bytes.NewReader(r.body))
+	if err != nil {
+		return response{}, err
+	}
+	outgoing.Header.Set("User-Agent", c.Program)
+	if c.Token != "" {
+		outgoing.Header.Set("Authorization", "Bearer "+c.Token)
+	}
+	if r.body != nil {
+		outgoing.Header.Set("Content-Type", "application/json")
+	}
+	if r.ifMatch != "" {
+		outgoing.Header.Set("If-Match", r.ifMatch)
+	}
+	if r.ifAbsent {
+		outgoing.Header.Set("If-None-Match", "*")
+	}
+	if r.idempotencyKey != "" {
+		outgoing.Header.Set("Idempotency-Key", r.idempotencyKey)
+	}
+	if r.cluster != "" {
+		outgoing.Header.Set("Lastgood-Cluster", r.cluster)
+	}
+	client := *defaultHTTPClient
+	if c.HTTP != nil {
+		client = *c.HTTP
+	}
+	client.CheckRedirect = checkRedirect
+	received, err := client.Do(outgoing)
+	if err != nil {
+		return response{}, err
+	}
+	defer received.Body.Close()
+	body, err := io.ReadAll(received.Body)
+	if err != nil {
+		return response{}, err
+	}
+	resp := response{status: received.StatusCode, header: received.Header, body: body}
+	if resp.status < 300 {
+		return resp, nil
+	}
+	if refused := parseProblem(body, received.Header.Get("Content-Type")); refused != nil {
+		return resp, refused
+	}
+	// A proxy has no route to a node, or received no response from it. That says nothing about the room or the request.
+	if resp.status == 404 || resp.status >= 500 {
+		return response{}, fmt.Errorf("status %d from %s came from a proxy or another server, not from a node", resp.status, outgoing.URL.Host)
+	}
+	return resp, &Refused{Detail: received.Status}
+}
+
+// parseProblem returns a node's problem document, or nil for any other body. A gateway may have rewritten contentType.
+func parseProblem(body []byte, contentType string) *Refused {
+	var problem struct {
+		Refused
+		Type string
+	}
+	if json.Unmarshal(body, &problem) != nil || problem.Code == "" {
+		return nil
+	}
+	if problem.Type != "urn:lastgood:"+problem.Code && !strings.HasPrefix(contentType, "application/problem+json") {
+		return nil
+	}
+	return &problem.Refused
+}
+
+// checkRedirect forwards the token when a node of a fleet redirects to the room's cluster. Without TLS, the token is never
+// sent to another host.
+func checkRedirect(next *http.Request, via []*http.Request) error {
+	if len(via) > 1 || next.Method != via[0].Method { // after a 301 a save would become a load, and seem to succeed
+		return http.ErrUseLastResponse
+	}
+	token := via[0].Header.Get("Authorization")
+	if token != "" && (next.URL.Scheme == "https" || next.URL.Hostname() == via[0].URL.Hostname()) {
+		next.Header.Set("Authorization", token)
+	}
+	return nil
+}
+
+func roundedError(number string) error {
+	return fmt.Errorf("%w: load %s into an int64 or a json.Number, or set UseNumber", ErrRounded, number)
+}
+
+// roundedNumber returns a number that was rounded to a float64 when text was decoded into state.
+func roundedNumber(text []byte, state any) string {
+	var reencodedCounts map[string]int
+	for number, count := range countNumbers(text) {
+		if len(number) <= 15 && !strings.ContainsAny(number, "eE") { // a float64 holds any 15 digits
+			continue
+		}
+		value, _ := strconv.ParseFloat(number, 64)
+		nearest, _ := json.Marshal(value)
+		if significantDigits(number) == significantDigits(string(nearest)) {
+			continue
+		}
+		if strings.Contains(number, ".") && significantDigits(number) == significantDigits(fmt.Sprintf("%.17g", value)) {
+			continue // a float as C prints it: 0.10000000000000001 is 0.1
+		}
+		if reencodedCounts == nil {
+			reencoded, _ := json.Marshal(state)
+			reencodedCounts = countNumbers(reencoded)
+		}
+		if reencodedCounts[number] < count && reencodedCounts[string(nearest)] > 0 {
+			return number
+		}
+	}
+	return ""
+}
+
+// countNumbers counts how often each number occurs in valid JSON.
+func countNumbers(text []byte) map[string]int {
+	counts := map[string]int{}
+	for i := 0; i < len(text); i++ {
+		if text[i] == '"' {
+			for i++; i < len(text) && text[i] != '"'; i++ {
+				if text[i] == '\\' {
+					i++
+				}
+			}
+		} else if text[i] == '-' || ('0' <= text[i] && text[i] <= '9') {
+			end := len(text) - len(bytes.TrimLeft(text[i:], "0123456789+-.eE"))
+			counts[string(text[i:end])]++
+			i = end - 1
+		}
+	}
+	return counts
+}
+
+// significantDigits returns the significant digits of a number.
+func significantDigits(number string) string {
+	mantissa, _, _ := strings.Cut(strings.ToLower(number), "e")
+	return strings.Trim(strings.Replace(mantissa, ".", "", 1), "-0")
+}
+
+// withGracePeriod returns a context that ends some time after ctx.
+func withGracePeriod(ctx context.Context, grace time.Duration) (context.Context, context.CancelFunc) {
+	extended, cancel := context.WithCancel(context.Background())
+	go func() {
+		defer cancel()
+		select {
+		case <-ctx.Done():
+			sleep(extended, grace)
+		case <-extended.Done():
+		}
+	}()
+	return extended, cancel
+}
+
+// asRefused returns the *Refused in err's chain, or an empty one.
+func asRefused(err error) *Refused {
+	refused := &Refused{}
+	errors.As(err, &refused)
+	return refused
+}
+
+// sleep waits, and returns false if ctx ends first.
+func sleep(ctx context.Context, wait time.Duration) bool {
+	select {
+	case <-ctx.Done():
+		return false
+	case <-time.After(wait):
+		return true
+	}
+}
+
+func randomID() string { return hex.EncodeToString(randomBytes()) }
+
+func randomBytes() []byte {
+	random := make([]byte, 16)
+	if _, err := rand.Read(random); err != nil {
+		panic(err)
+	}
+	return random
+}
+
+// The rest of this file preserves the stored fields that the structs of a Change do not declare:
+//
+// 1. loadedObjects records each loaded struct together with its undeclared fields.
+// 2. After modify, restoreUndeclared pairs each struct with its loaded original, its partner. The evidence is a
+// pointer, the addresses of its strings, an ID, its content or its position.
+// 3. If firstAmbiguous finds a doubt that affects undeclared fields, nothing is saved.
+// 4. Otherwise, insertUndeclared copies the fields of each partner into the new JSON.
+
+// object is a struct within the states of a Change, either as it was loaded or as modify has left it.
+type object struct {
+	value          reflect.Value
+	pointer        any    // nil unless the state refers to the struct by a pointer
+	path           string // begins with the name of the room
+	localPath      string // the path within the enclosing struct
+	mapKey         string
+	inSlice        bool
+	sliceLength    int // the length of that slice
+	parent         *object
+	previous, next *object // the neighbors in that slice
+	children       []*object
+	endOffset      int64 // the offset of the closing brace in the JSON
+
+	content      string            // the JSON of the declared fields
+	fields       map[string]string // the same by name, without false and null
+	id           string
+	stringFields string // the fields that are strings
+	otherFields  string // the other fields
+
+	// The addresses of the strings, by field. They move with a struct, and an equal struct has different ones.
+	addresses   map[string]*byte
+	isEvicted   bool // it was dropped from one end of a slice that has grown at the other
+	hasAdvanced bool // it remains in such a slice
+
+	undeclared    []string // as `"name":value`
+	allUndeclared string   // includes those of the children
+	partner       *object  // the same struct before or after modify
+	isDoubtful    bool     // the partner has its place, but may be a different struct
+}
+
+// objectScanner reads JSON together with the Go value that it represents.
+type objectScanner struct {
+	decoder   *json.Decoder
+	isLoading bool      // gives each string an address of its own
+	objects   []*object // parents precede their children
+	fields    map[reflect.Type][]reflect.StructField
+}
+
+// scanObjects returns a node whose children are the outermost structs of a state, followed by all structs.
+func scanObjects(room string, text []byte, state any, isLoading bool) ([]*object, error) {
+	root := &object{path: room}
+	s := objectScanner{
+		decoder:   json.NewDecoder(bytes.NewReader(text)),
+		isLoading: isLoading,
+		objects:   []*object{root},
+		fields:    map[reflect.Type][]reflect.StructField{},
+	}
+	s.decoder.UseNumber()
+	err := s.scan(reflect.ValueOf(state), root, object{})
+	return s.objects, err
+}
+
+// scan consumes one JSON value, which is at the given position within parent.
+func (s *objectScanner) scan(value reflect.Value, parent *object, position object) error {
+	position.pointer = nil
+	for ; value.Kind() == reflect.Pointer || value.Kind() == reflect.Interface; value = value.Elem() {
+		if value.Kind() == reflect.Pointer && value.CanInterface() && value.Type().Elem().Size() > 0 {
+			position.pointer = value.Interface()
+		}
+	}
+	if !value.IsValid() || !value.CanInterface() || hasOwnJSON(value.Type()) {
+		return s.decoder.Decode(new(json.RawMessage))
+	}
+	token, err := s.decoder.Token()
+	if _, isContainer := token.(json.Delim); !isContainer {
+		return err
+	}
+	if value.Kind() == reflect.Struct {
+		position.value = value
+		position.path = parent.path + position.localPath
+		return s.scanStruct(parent, &position)
+	}
+	for i := 0; s.decoder.More(); i++ {
+		var item, key reflect.Value
+		inner := position
+		if value.Kind() == reflect.Map {
+			name, _ := s.decoder.Token()
+			key, item = mapEntry(value, fmt.Sprint(name))
+			inner.localPath = position.localPath + "/" + url.PathEscape(fmt.Sprint(name))
+			inner.mapKey = fmt.Sprint(name)
+		} else if i < value.Len() {
+			item = value.Index(i)
+			inner.localPath = position.localPath + "/" + strconv.Itoa(i)
+			inner.inSlice = true
+			inner.sliceLength = value.Len()
+			inner.mapKey = ""
+		}
+		if err = s.scan(item, parent, inner); err != nil {
+			return err
+		}
+		if s.isLoading && key.IsValid() {
+			value.SetMapIndex(key, item)
+		}
+	}
+	_, err = s.decoder.Token()
+	return err
+}
+
+func (s *objectScanner) scanStruct(parent, o *object) (err error) {
+	o.parent = parent
+	if last := len(parent.children) - 1; last >= 0 && o.inSlice && parent.children[last].container() == o.container() {
+		o.previous = parent.children[last]
+		parent.children[last].next = o
+	}
+	s.objects = append(s.objects, o)
+	parent.children = append(parent.children, o)
+	for s.decoder.More() {
+		key, _ := s.decoder.Token()
+		if field := s.field(o.value.Type(), fmt.Sprint(key)); field != nil {
+			inner, _ := o.value.FieldByIndexErr(field.Index)
+			err = s.scan(inner, o, object{localPath: "/" + field.Name})
+		} else {
+			var raw json.RawMessage
+			err = s.decoder.Decode(&raw)
+			name, _ := json.Marshal(key)
+			o.undeclared = append(o.undeclared, string(name)+":"+string(raw))
+		}
+		if err != nil {
+			return err
+		}
+	}
+	if _, err = s.decoder.Token(); err != nil {
+		return err
+	}
+	o.endOffset = s.decoder.InputOffset() - 1
+	parts := []string{strings.Join(o.undeclared, ",")}
+	for _, child := range o.children {
+		if child.allUndeclared != "" {
+			parts = append(parts, child.localPath, child.allUndeclared)
+		}
+	}
+	o.allUndeclared = strings.Join(parts, "")
+	return s.recordContent(o)
+}
+
+func (s *objectScanner) recordContent(o *object) error {
+	var fields map[string]json.RawMessage
+	content, err := json.Marshal(o.value.Interface())
+	if err == nil {
+		err = json.Unmarshal(content, &fields)
+	}
+	o.content = string(content)
+	o.fields = map[string]string{}
+	o.addresses = map[string]*byte{}
+	for _, field := range s.fields[o.value.Type()] {
+		text := string(fields[field.Name])
+		if text == "" || text == "null" || text == "false" {
+			continue
+		}
+		inner, _ := o.value.FieldByIndexErr(field.Index)
+		inner = reflect.Indirect(inner)
+		o.fields[field.Name] = text
+		if strings.EqualFold(field.Name, "id") {
+			o.id = text
+		} else if inner.Kind() == reflect.String && inner.Len() > 0 {
+			if s.isLoading && inner.CanSet() {
+				inner.SetString(strings.Clone(inner.String()))
+			}
+			o.stringFields += field.Name + text
+			o.addresses[field.Name] = stringAddress(inner.String())
+		} else {
+			o.otherFields += field.Name + text
+		}
+	}
+	return err
+}
+
+// stringAddress is unsafe.StringData, which requires Go 1.20. The result is only compared.
+func stringAddress(text string) *byte { return *(**byte)(unsafe.Pointer(&text)) }
+
+// field returns the field into which encoding/json decodes a key, or nil.
+func (s *objectScanner) field(structType reflect.Type, key string) (match *reflect.StructField) {
+	if s.fields[structType] == nil {
+		s.fields[structType] = jsonFields(structType)
+	}
+	for i, field := range s.fields[structType] {
+		if field.Name == key {
+			return &s.fields[structType][i]
+		} else if match == nil && strings.EqualFold(field.Name, key) {
+			match = &s.fields[structType][i]
+		}
+	}
+	return match
+}
+
+// jsonFields lists the fields of a struct under their JSON names. Those of embedded structs come last.
+func jsonFields(structType reflect.Type) (fields []reflect.StructField) {
+	seen := map[reflect.Type]bool{structType: true}
+	for queue := []reflect.StructField{{Type: structType}}; len(queue) > 0; queue = queue[1:] {
+		for i := 0; i < queue[0].Type.NumField(); i++ {
+			field := queue[0].Type.Field(i)
+			field.Index = append(append([]int{}, queue[0].Index...), i)
+			if field.Type.Kind() == reflect.Pointer {
+				field.Type = field.Type.Elem()
+			}
+			isEmbedded := field.Anonymous && field.Type.Kind() == reflect.Struct
+			switch name, _, _ := strings.Cut(field.Tag.Get("json"), ","); {
+			case field.Tag.Get("json") == "-", !field.IsExported() && !isEmbedded:
+			case name != "":
+				field.Name = name
+				fields = append(fields, field)
+			case !isEmbedded:
+				fields = append(fields, field)
+			case !seen[field.Type]:
+				seen[field.Type] = true
+				queue = append(queue, field)
+			}
+		}
+	}
+	return fields
+}
+
+func hasOwnJSON(valueType reflect.Type) bool {
+	switch reflect.Zero(reflect.PointerTo(valueType)).Interface().(type) {
+	case json.Marshaler, json.Unmarshaler:
+		return true
+	}
+	return false
+}
+
+// mapEntry returns a key and a settable copy of its item. encoding/json converts the name, because the key may be a
+// number or have its own text form.
+func mapEntry(items reflect.Value, name string) (key, item reflect.Value) {
+	text, _ := json.Marshal(map[string]bool{name: true})
+	decoded := reflect.New(reflect.MapOf(items.Type().Key(), reflect.TypeOf(true)))
+	if json.Unmarshal(text, decoded.Interface()) != nil {
+		return key, item
+	}
+	key = decoded.Elem().MapKeys()[0]
+	if stored := items.MapIndex(key); stored.IsValid() {
+		item = reflect.New(stored.Type()).Elem()
+		item.Set(stored)
+	}
+	return key, item
+}
+
+// loadedObjects returns the structs of each freshly loaded state, or nil if they declare all stored fields.
+func loadedObjects(rooms []*Room, texts [][]byte, states []any) (loaded [][]*object, err error) {
+	declaresAll := true
+	for i, text := range texts {
+		strict := json.NewDecoder(bytes.NewReader(text))
+		strict.DisallowUnknownFields()
+		declaresAll = declaresAll && strict.Decode(reflect.New(reflect.TypeOf(states[i]).Elem()).Interface()) == nil
+	}
+	if declaresAll {
+		return nil, nil
+	}
+	loaded = make([][]*object, len(rooms))
+	for i := 0; i < len(rooms) && err == nil; i++ {
+		loaded[i], err = scanObjects(rooms[i].name, texts[i], states[i], true)
+	}
+	return loaded, err
+}
+
+// restoreUndeclared adds the undeclared fields of the loaded structs to the saves, wherever modify has moved them.
+func restoreUndeclared(loaded [][]*object, saves []*save, states []any) (err error) {
+	var before, after []*object
+	modified := make([][]*object, len(loaded))
+	for i := range loaded {
+		if modified[i], err = scanObjects(saves[i].Space, saves[i].State, states[i], false); err != nil {
+			return err
+		}
+		before = append(before, loaded[i][1:]...)
+		after = append(after, modified[i][1:]...)
+	}
+	pairBy(before, after, byIdentity)
+	for i := range loaded {
+		pairChildren(loaded[i][0], modified[i][0])
+	}
+	pairBy(before, after, byID)
+	pairBy(before, after, byContent)
+	markEvicted(before)
+	if doubtful := firstAmbiguous(before, after); doubtful != nil {
+		return fmt.Errorf("%w: cannot tell what became of %s; declare its fields, give it an id, or modify it through a pointer", ErrAmbiguous, doubtful.path)
+	}
+	for i := range modified {
+		saves[i].State = insertUndeclared(saves[i].State, modified[i][1:])
+	}
+	return nil
+}
+
+// insertUndeclared returns the JSON with the undeclared fields of each struct's partner before its closing brace.
+func insertUndeclared(encoded []byte, objects []*object) []byte {
+	merged := []byte{}
+	var copiedBytes int64
+	sort.Slice(objects, func(a, b int) bool { return objects[a].endOffset < objects[b].endOffset })
+	for _, o := range objects {
+		if o.partner != nil && o.partner.undeclared != nil {
+			merged = append(merged, encoded[copiedBytes:o.endOffset]...)
+			copiedBytes = o.endOffset
+			if merged[len(merged)-1] != '{' {
+				merged = append(merged, ',')
+			}
+			merged = append(merged, strings.Join(o.partner.undeclared, ",")...)
+		}
+	}
+	return append(merged, encoded[copiedBytes:]...)
+}
+
+// trait is a property by which a struct can be recognized among those of its type. name is the name of a field, or
+// empty for a property of the whole struct, such as its path. With a nil value too, it stands for the type alone.
+type trait struct {
+	structType reflect.Type
+	name       string
+	value      any
+}
+
+func (o *object) trait(name string, value any) trait { return trait{o.value.Type(), name, value} }
+
+// keyIf returns a key for pairBy, or nil to exclude the struct from the pairing.
+func keyIf(applies bool, key string) any {
+	if applies {
+		return key
+	}
+	return nil
+}
+
+func byID(o *object) any      { return keyIf(o.id != "", o.id) }
+func byContent(o *object) any { return keyIf(o.pointer == nil, fmt.Sprint(o.content, o.addresses)) }
+
+func byIdentity(o *object) any {
+	if o.pointer != nil {
+		return o.pointer
+	}
+	return keyIf(o.id == "" && o.stringFields != "", fmt.Sprint(o.addresses))
+}
+
+// container returns the local path of the enclosing slice or map, or "/" for a field.
+func (o *object) container() string { return o.localPath[:strings.LastIndex(o.localPath, "/")+1] }
+
+// isAnonymous reports whether only its place and its values can identify a struct.
+func (o *object) isAnonymous() bool { return o.pointer == nil && o.id == "" && o.stringFields == "" }
+
+// isUnsettled reports whether a struct is unpaired, or was modified and is recognized by little more than its place.
+func (o *object) isUnsettled() bool {
+	if o.partner == nil {
+		return true
+	}
+	return o.partner.content != o.content && (byIdentity(o) == nil || byIdentity(o) != byIdentity(o.partner))
+}
+
+// contentInMemory returns what is now in the slice element into which a struct was loaded.
+func (o *object) contentInMemory() string {
+	content, _ := json.Marshal(o.value.Interface())
+	return string(content)
+}
+
+// differences counts the fields in which two structs differ.
+func (o *object) differences(other *object) int {
+	count := len(other.fields)
+	for name, text := range o.fields {
+		if otherText, exists := other.fields[name]; !exists {
+			count++
+		} else if otherText == text {
+			count--
+		}
+	}
+	return count
+}
+
+// pairBy pairs the unpaired structs that have the same key, unless the choice among several would matter.
+func pairBy(before, after []*object, key func(*object) any) {
+	group := func(objects []*object) map[trait][]*object {
+		groups := map[trait][]*object{}
+		for _, o := range objects {
+			if groupKey := o.trait("", key(o)); o.partner == nil && groupKey.value != nil {
+				groups[groupKey] = append(groups[groupKey], o)
+			}
+		}
+		return groups
+	}
+	originals := group(before)
+	results := group(after)
+	var paired []*object
+	for _, o := range after {
+		groupKey := o.trait("", key(o))
+		candidates := originals[groupKey]
+		matches := results[groupKey]
+		delete(results, groupKey)
+		isSharedPointer := len(candidates) == 1 && groupKey.value == o.pointer
+		isCertain := isSharedPointer || len(matches) <= len(candidates)
+		for i := 1; i < len(candidates) && len(matches) > 0; i++ {
+			isCertain = isCertain && candidates[i].allUndeclared == candidates[0].allUndeclared
+		}
+		for i := 0; i < len(matches) && isCertain; i++ {
+			original := candidates[i%len(candidates)]
+			original.partner = matches[i]
+			matches[i].partner = original
+			paired = append(paired, matches[i])
+		}
+	}
+	for _, o := range paired {
+		pairChildren(o.partner, o)
+	}
+}
+
+// pairChildren pairs the structs within two versions of the same parent. A position in a slice is never sufficient.
+func pairChildren(before, after *object) {
+	if len(before.children) == 0 {
+		return
+	}
+	successors := map[string]*object{}
+	changeCounts := map[string]int{}
+	counts := map[trait]int{}
+	for _, o := range after.children {
+		successors[o.localPath] = o
+	}
+	for _, o := range before.children {
+		if successor := successors[o.localPath]; successor == nil || successor.content != o.content {
+			changeCounts[o.container()]++
+		}
+		counts[o.trait("", nil)]++
+		for name, text := range o.fields {
+			counts[o.trait(o.container()+name, text)]++
+		}
+	}
+	for _, key := range []func(*object) any{
+		func(o *object) any { // unchanged, and not in a slice whose items may have moved
+			return keyIf(o.pointer == nil && !(o.inSlice && changeCounts[o.container()] > 0), o.localPath+" "+o.content)
+		},
+		func(o *object) any { return keyIf(o.pointer == nil && o.id != "" && !o.inSlice, o.localPath+" "+o.id) },
+		func(o *object) any { return keyIf(o.id != "", o.container()+o.id) },
+		func(o *object) any {
+			return keyIf(o.pointer == nil && o.inSlice, fmt.Sprint(o.container(), byContent(o)))
+		},
+	} {
+		pairBy(before.children, after.children, key)
+	}
+	hasRivals := typesWithRivals(before.children)
+	for _, o := range before.children {
+		successor := successors[o.localPath]
+		if successor == nil || o.partner != nil || successor.partner != nil || o.pointer != nil || o.id != successor.id {
+			continue
+		}
+		if o.value.Type() == successor.value.Type() && o.isEditedInto(successor, changeCounts[o.container()] == 1, counts) {
+			o.partner = successor
+			successor.partner = o
+			pairChildren(o, successor)
+			o.isDoubtful = o.mayBeReplaced(hasRivals[o.value.Type()], counts)
+		}
+	}
+}
+
+// typesWithRivals returns the types that have several unpaired anonymous structs with different undeclared fields.
+// These rivals may have exchanged places without leaving any evidence.
+func typesWithRivals(siblings []*object) map[reflect.Type]bool {
+	lastModified := map[reflect.Type]*object{}
+	hasRivals := map[reflect.Type]bool{}
+	for _, o := range siblings {
+		if o.partner == nil && o.isAnonymous() {
+			structType := o.value.Type()
+			if other := lastModified[structType]; other != nil && other.allUndeclared != o.allUndeclared {
+				hasRivals[structType] = true
+			}
+			lastModified[structType] = o
+		}
+	}
+	return hasRivals
+}
+
+// mayBeReplaced reports whether too little besides its place links o to its partner, and undeclared fields depend on it.
+func (o *object) mayBeReplaced(hasRivals bool, counts map[trait]int) bool {
+	if o.allUndeclared == "" && !hasRivals {
+		return false
+	}
+	for _, child := range o.children {
+		if !child.isAnonymous() && !child.isUnsettled() && child.partner.parent == o.partner {
+			return false
+		}
+	}
+	isSmallEdit := o.differences(o.partner) <= 1
+	var keepsValue, keepsOwnValue bool
+	for name, text := range o.fields {
+		if address := o.addresses[name]; address != nil && address == o.partner.addresses[name] {
+			return false
+		}
+		if o.partner.fields[name] == text {
+			isEmpty := text == "0" || text == `""` || text == "[]" || text == "{}" // as in any new struct
+			isUnique := counts[o.trait(o.container()+name, text)] == 1
+			keepsValue = true
+			keepsOwnValue = keepsOwnValue || (isUnique && (isSmallEdit || !isEmpty))
+		}
+	}
+	switch {
+	case o.stringFields != "" && o.stringFields != o.partner.stringFields:
+		return true
+	case keepsOwnValue:
+		return false
+	case hasRivals:
+		return true
+	case o.inSlice:
+		return !isSmallEdit || !keepsValue
+	}
+	return o.mapKey != "" && !isSmallEdit // a field is a part of its parent, whereas a key can get a new value
+}
+
+// isEditedInto reports whether the struct that now has the place of o can be o itself. counts has
+// the types and values among the children of its parent.
+func (o *object) isEditedInto(successor *object, isOnlyChange bool, counts map[trait]int) bool {
+	var keepsString, keepsValue, keepsUniqueValue, isRenamed bool
+	for name, text := range o.fields {
+		if address := o.addresses[name]; address != nil && address == successor.addresses[name] {
+			keepsString = true
+		} else if successor.fields[name] == text {
+			keepsValue = true
+			keepsUniqueValue = keepsUniqueValue || counts[o.trait(o.container()+name, text)] == 1
+		} else if strings.EqualFold(name, "name") {
+			isRenamed = true
+		}
+	}
+	isSmallEdit := o.differences(successor) <= 1
+	switch {
+	case keepsString:
+		return isSmallEdit || !isRenamed
+	case o.stringFields != "" && o.stringFields != successor.stringFields:
+		isOnlyOfItsType := o.container() == "/" && counts[o.trait("", nil)] == 1
+		return isOnlyOfItsType && isSmallEdit && !isRenamed
+	case successor.value.IsZero() && !isSmallEdit:
+		return false
+	case o.inSlice:
+		return (isOnlyChange && (keepsValue || isSmallEdit)) || (keepsUniqueValue && o.sliceLength == successor.sliceLength)
+	}
+	return true
+}
+
+// markEvicted finds the items that capped slices have dropped, and the structs within them.
+func markEvicted(before []*object) {
+	previous := func(o *object) *object { return o.previous }
+	next := func(o *object) *object { return o.next }
+	markFrom := func(end *object, inward, outward func(*object) *object) {
+		survivor := end
+		for survivor != nil && survivor.partner == nil {
+			survivor = inward(survivor)
+		}
+		if survivor == nil || survivor == end || outward(survivor.partner) != nil {
+			return
+		}
+		newest := survivor.partner
+		for inward(newest) != nil {
+			newest = inward(newest)
+		}
+		if newest.partner != nil {
+			return
+		}
+		for o := end; o != survivor; o = inward(o) {
+			o.isEvicted = true
+		}
+		for o := survivor; o != nil; o = inward(o) {
+			o.hasAdvanced = true
+		}
+	}
+	for _, o := range before {
+		if o.previous == nil {
+			markFrom(o, next, previous)
+		}
+		if o.next == nil {
+			markFrom(o, previous, next)
+		}
+	}
+	for _, o := range before {
+		o.isEvicted = o.isEvicted || (o.parent.isEvicted && o.partner == nil)
+	}
+}
+
+// firstAmbiguous returns a loaded struct whose undeclared fields might be lost or end up in the wrong struct.
+func firstAmbiguous(before, after []*object) *object {
+	addedTraits := map[trait]bool{}
+	pairedTraits := map[trait]bool{}
+	rewritten := map[trait][]*object{} // the unsettled structs, by their content and by each new value
+	for _, o := range after {
+		traits := pairedTraits
+		if o.partner == nil {
+			traits = addedTraits
+		}
+		for _, location := range []any{nil, o.path, o.parent.path + o.container()} {
+			traits[o.trait("", location)] = true
+		}
+		traits[o.trait("/key", o.mapKey)] = o.mapKey != ""
+		isUnsettled := o.isUnsettled()
+		for name, text := range o.fields {
+			traits[o.trait(name, text)] = true
+			if isUnsettled && (o.partner == nil || o.partner.fields[name] != text) {
+				rewritten[o.trait(name, text)] = append(rewritten[o.trait(name, text)], o)
+			}
+		}
+		for name, address := range o.addresses {
+			traits[o.trait(name, address)] = true
+		}
+		if isUnsettled {
+			rewritten[o.trait("", o.content)] = append(rewritten[o.trait("", o.content)], o)
+		}
+	}
+	loadedAt := map[trait]*object{}
+	for _, o := range before {
+		loadedAt[o.trait("", o.path)] = o
+	}
+	for _, o := range before {
+		if o.partner == nil && ((o.allUndeclared != "" && o.mayBeCopied(addedTraits, pairedTraits)) || o.mayBeNeighbor()) {
+			return o
+		}
+		if o.isDoubtful || (o.partner != nil && o.mayBeMistaken(loadedAt[o.trait("", o.partner.path)], pairedTraits)) {
+			return o
+		}
+		if o.isUnsettled() && !o.isEvicted && o.mayBeAssigned(rewritten) {
+			return o
+		}
+	}
+	return nil
+}
+
+// mayBeAssigned reports whether a struct other than its partner may have been assigned the value of o.
+func (o *object) mayBeAssigned(rewritten map[trait][]*object) bool {
+	matters := func(other *object) bool {
+		if other.partner == nil {
+			return o.allUndeclared != ""
+		}
+		return other.partner.allUndeclared != o.allUndeclared
+	}
+	for _, other := range rewritten[o.trait("", o.content)] {
+		if matters(other) {
+			return true
+		}
+	}
+	if o.id != "" {
+		return false
+	}
+	for name, text := range o.fields {
+		for _, other := range rewritten[o.trait(name, text)] {
+			switch {
+			case !matters(other):
+			case o.partner != nil && o.addresses[name] != nil && o.addresses[name] == other.addresses[name]:
+				if o.addresses[name] != o.partner.addresses[name] { // its strings have ended up in different structs
+					return true
+				}
+			case other.partner == nil:
+				if o.partner != nil && o.differences(other) < o.differences(o.partner) {
+					return true
+				}
+			case other.partner.isAnonymous() && other.differences(o) <= other.differences(other.partner):
+				return true
+			}
+		}
+	}
+	return false
+}
+
+// mayBeCopied reports whether a new struct may be o, which has vanished.
+func (o *object) mayBeCopied(addedTraits, pairedTraits map[trait]bool) bool {
+	if !addedTraits[o.trait("", nil)] {
+		return false
+	}
+	for name, address := range o.addresses {
+		if o.id == "" && addedTraits[o.trait(name, address)] {
+			return true
+		}
+	}
+	if o.parent.isEvicted { // the check of the parent covers its parts
+		return false
+	}
+	if o.id == "" && o.pointer == nil && (!o.isEvicted || (o.stringFields == "" && o.contentInMemory() != o.content)) {
+		return true // any new struct may be this one, modified and moved
+	}
+	// A copy would probably have kept the ID or a string, so values that other structs also have are no evidence.
+	sliceHasNewItem := o.inSlice && addedTraits[o.trait("", o.parent.path+o.container())]
+	isDistinctive := o.id != "" || (o.stringFields != "" && (o.isEvicted || sliceHasNewItem))
+	for name, text := range o.fields {
+		isCommonValue := isDistinctive && pairedTraits[o.trait(name, text)]
+		copyWouldBeRecognized := o.id != "" || o.addresses[name] != nil
+		isCoincidence := isCommonValue || (o.isEvicted && copyWouldBeRecognized)
+		if addedTraits[o.trait(name, text)] && (!isCoincidence || strings.EqualFold(name, "id")) {
+			return true
+		}
+	}
+	isPlaceReused := addedTraits[o.trait("", o.path)] || addedTraits[o.trait("/key", o.mapKey)]
+	allOfTypeAreNew := !pairedTraits[o.trait("", nil)]
+	return !o.isEvicted && (isPlaceReused || allOfTypeAreNew)
+}
+
+// mayBeNeighbor reports whether o only seems to have vanished, because it now equals the item that was really removed,
+// as when timers of 1 and 2 count down.
+func (o *object) mayBeNeighbor() bool {
+	isRival := func(neighbor *object) bool {
+		return neighbor != nil && neighbor.partner != nil && neighbor.isAnonymous() && neighbor.allUndeclared != o.allUndeclared
+	}
+	if isRival(o.previous) && (o.differences(o.previous) <= 1 || o.contentInMemory() == o.previous.content) {
+		return true
+	}
+	return isRival(o.next) && o.differences(o.next) <= 1 && o.contentInMemory() != o.content
+}
+
+// mayBeMistaken reports whether edits could look like a move of o to the place of displaced, as when counters of 1 and
+// 2 become 2 and 1, or two structs exchange only their strings.
+func (o *object) mayBeMistaken(displaced *object, pairedTraits map[trait]bool) bool {
+	moved := o.partner
+	if o.pointer != nil || o.id != "" || (moved.localPath == o.localPath && moved.parent == o.parent.partner) {
+		return false
+	}
+	if o.stringFields != "" {
+		isEdited := displaced != nil && moved.otherFields != o.otherFields && moved.otherFields == displaced.otherFields
+		return isEdited && moved.sliceLength == displaced.sliceLength && displaced.allUndeclared != o.allUndeclared
+	}
+	if o.allUndeclared == "" || !o.inSlice || moved.localPath == o.localPath || moved.sliceLength != o.sliceLength || o.hasAdvanced {
+		return false
+	}
+	formerPath := strings.TrimSuffix(moved.path, moved.localPath) + o.localPath
+	return pairedTraits[o.trait("", formerPath)]
+}

@@ -1,0 +1,863 @@
+// The lastgood client for Node.js 18 or later. It has no dependencies: install this directory with npm, or copy this
+// file into your project. lastgood.d.mts documents the API.
+//
+//   const room = await connect(['http://127.0.0.1:7801'], { program: 'game-server' }).room('room-17');
+//   await room.change((state) => { state.gold += 1; }, { gold: 0 });
+
+import { AsyncLocalStorage } from 'node:async_hooks';
+import { createHash, randomUUID } from 'node:crypto';
+import { setTimeout as sleep } from 'node:timers/promises';
+
+export class Refused extends Error {
+  constructor(problem) {
+    super(problem.detail);
+    this.code = problem.code;
+    this.problem = problem;
+  }
+}
+
+export class Outdated extends Error {
+  constructor(rolledBack) {
+    super(rolledBack ? 'the room was rolled back' : 'another client has saved');
+    this.rolledBack = rolledBack;
+  }
+}
+
+export class UnknownOutcome extends Error {}
+
+export class LongDecimal extends Number {
+  #text;
+  constructor(text) {
+    if (!/^-?(0|[1-9]\d*)(\.\d+)?(e[+-]?\d+)?$/i.test(text)) throw new SyntaxError(`${text} is not a valid JSON number`);
+    super(text);
+    this.#text = String(text);
+  }
+  toString() { return this.#text; }
+}
+
+const ATOMIC_ROOMS_MAX = 16;
+const BATCH_ROOMS_MAX = 1000;
+const PAGE_ROWS = 1000;
+const RETRY_PAUSE_MS = 100;
+const CONFLICT_PAUSE_MIN_MS = 4;
+const UNPAUSED_ATTEMPTS = 3;
+const WRITER_PAUSES_MAX = 2;
+const MODIFY_MS_MAX = 1000;
+const WRITER_PAUSE_MS = 1200; // includes time for the load and the save
+// This policy rejects saves without If-Match, which could reintroduce a bad state after a rollback.
+const CONDITIONAL_POLICY = '{"policy": {"conditional": true}}';
+
+// With these errors, `fetch` has not sent the request. A retry cannot fix those of the first kind.
+const MISCONFIGURED = /CERT|UNABLE_TO_VERIFY|WRONG_VERSION_NUMBER|INVALID_URL|unknown scheme|bad port/;
+const UNREACHABLE = /ECONNREFUSED|ENOTFOUND|EAI_AGAIN|CONNECT_TIMEOUT/;
+
+// A node returns these statuses to a retry only if no earlier attempt is in effect.
+const isConclusive = (status) => [404, 409, 412].includes(status);
+const isPermanent = (status) => status === 507 || (status < 500 && status !== 429);
+const mayBeApplied = (status, error) => status !== 429 && error.code !== 'no_leader';
+const unknownOutcome = (operation, cause) => new UnknownOutcome(`${operation}: ${cause.message}`, { cause });
+
+export function connect(nodes, { program = 'node', token, patienceMs = 30_000, pause = true } = {}) {
+  if (!Array.isArray(nodes) || !nodes.length) throw new TypeError('nodes must be an array of URLs');
+  const commonHeaders = { 'user-agent': program, ...(token && { authorization: `Bearer ${token}` }) };
+  try {
+    new Headers(commonHeaders);
+  } catch { // the original message would reveal the token
+    throw new TypeError('token or program contains a line break or another character that is invalid in a header');
+  }
+  let preferredNode = 0;
+
+  // Sends a request to each node in turn until one gives a final response. `body` is JSON, and `cluster` selects a
+  // cluster of a fleet. In the result, `uncertain` means that an earlier attempt may have been applied.
+  async function call(method, path, { body, headers, cluster, timeoutMs = 10_000, retryMs = patienceMs, signal } = {}) {
+    signal?.throwIfAborted();
+    headers = { ...commonHeaders, ...(body && { 'content-type': 'application/json' }), ...headers };
+    if (cluster) headers['lastgood-cluster'] = cluster;
+    const asUnknownOutcome = (cause) => unknownOutcome(`${method} ${path}`, cause);
+    let uncertain = false;
+    let configError;
+    let unreachedCount = 0; // consecutive attempts that reached no node
+    let nodeIndex = preferredNode;
+    const deadline = Date.now() + retryMs;
+    for (;;) {
+      const url = `${String(nodes[nodeIndex]).replace(/\/$/, '')}/v1${path}`;
+      const response = await sendOnce(url, { method, headers, body }, timeoutMs, signal);
+      const { status, error } = response;
+      const reason = status ? '' : `${error.code} ${error.message}`;
+      if (!error || (isConclusive(status) && error.code)) return { ...response, uncertain };
+      if (isPermanent(status)) {
+        if (uncertain) throw asUnknownOutcome(error);
+        return response;
+      }
+      if (MISCONFIGURED.test(reason)) {
+        unreachedCount += 1;
+        configError = error;
+      } else if (UNREACHABLE.test(reason)) {
+        unreachedCount += 1;
+      } else {
+        unreachedCount = 0;
+        configError = undefined;
+        uncertain ||= method !== 'GET' && mayBeApplied(status, error);
+      }
+      // Try every node first, because the certificate may have expired on only one of them.
+      if (configError && unreachedCount >= nodes.length) throw uncertain ? asUnknownOutcome(configError) : configError;
+      await sleep(RETRY_PAUSE_MS, null, { signal });
+      if (Date.now() > deadline) throw asUnknownOutcome(error);
+      nodeIndex = (nodeIndex + 1) % nodes.length;
+      preferredNode = nodeIndex;
+    }
+  }
+
+  // Sends a request that is not worth a retry.
+  function postOnce(path, body, timeoutMs) {
+    const headers = { ...commonHeaders, 'content-type': 'application/json' };
+    return sendOnce(`${String(nodes[preferredNode]).replace(/\/$/, '')}/v1${path}`, { method: 'POST', headers, body }, timeoutMs);
+  }
+
+  const client = { call, postOnce, pause, patienceMs, queues: new ChangeQueues(patienceMs) };
+  return {
+    room: (name, options) => new Room(client, name).open(options),
+    change: (rooms, modify, otherwise) => Room.change(client, rooms, modify, otherwise),
+    saveBatch: (rooms, states) => Room.saveBatch(client, rooms, states),
+    states(prefix, options) {
+      const addCounts = (page) => {
+        listing.seen += page.seen;
+        listing.unknown += page.unknown;
+      };
+      const listing = Object.assign(listStates(client, addCounts, prefix, options), { seen: 0, unknown: 0 });
+      return listing;
+    },
+    get: (name, otherwise) => get(client, name, otherwise),
+    put: (name, state, options) => put(client, name, state, options),
+    delete: (name) => deleteByName(client, name),
+  };
+}
+
+// The guards whose blocks have started the running code. Each is `{ client, name, epoch }`. A failed
+// guard keeps its epoch, because tasks that its block has started may still try to write. It also has
+// `wasRefused`, which is true once the rollback has failed a save of theirs, and `reloadedRooms`, the handles through
+// which they have loaded after that, and may save again. Unfinished work of the block ends with the refusal.
+const enclosingGuards = new AsyncLocalStorage();
+
+const enclosingGuard = (client, name) => enclosingGuards.getStore()?.find((guard) => guard.client === client && guard.name === name);
+
+// Returns the epoch that a write to this room requires, or undefined outside a guard of the room.
+const guardedEpoch = (client, name) => enclosingGuard(client, name)?.epoch;
+
+function rolledBackError(client, name) {
+  const error = new Outdated(true);
+  if (enclosingGuard(client, name)?.reloadedRooms) {
+    error.message += `: this task was started in a failed guard of "${name}", so it can only save again after a refused save() `
+      + 'and a later load() on the same handle. Start long-running tasks outside the guard';
+  }
+  return error;
+}
+
+function recordFailedSave(client, name, error) {
+  const guard = enclosingGuard(client, name);
+  if (guard?.reloadedRooms && error instanceof Outdated && error.rolledBack) guard.wasRefused = true;
+  return error;
+}
+
+let hasWarnedOfFailedGuard = false;
+
+function warnOfSaveAfterFailedGuard(client, name) {
+  if (hasWarnedOfFailedGuard || !enclosingGuard(client, name)?.wasRefused) return;
+  hasWarnedOfFailedGuard = true;
+  process.emitWarning(`a task that a failed guard of "${name}" started has loaded and saved again. If that task repeats the guarded `
+    + 'change, the rollback is lost. Start long-running tasks outside the guard', 'LastgoodWarning');
+}
+
+// A handle for one space. A version is `{ etag, epoch, lvc }`, and a save is `{ room, base, txId, body }`, where `base`
+// is the version that it replaces. A save never reads `#version` again, because overlapping calls may change it.
+class Room {
+  #client;
+  #name;
+  #path;
+  #id = randomUUID();
+  #version; // of the last load or save through this handle; has `partial` if a listing did not return the whole state
+  #guardEpoch; // the epoch at which the current guard began
+  #rollbackPending = false; // a guard has failed, and its rollback may not have happened yet
+  #needsPolicy = false; // the space still lacks CONDITIONAL_POLICY
+  #copies = new LoadedCopies();
+
+  constructor(client, name, version) {
+    this.#client = client;
+    this.#name = String(name);
+    this.#version = version;
+    this.#path = spacePath(name);
+  }
+
+  async open({ create = true } = {}) {
+    let response = await this.#call('GET', `?holder=${this.#id}`); // waits for the rollback of a guard whose process died
+    if (create && response.error?.code === 'not_found') response = await this.#call('PUT', '', { body: CONDITIONAL_POLICY });
+    this.#needsPolicy = response.error?.code === 'conflict' || !requireSuccess(response).value.policy.conditional;
+    return this;
+  }
+
+  async load(otherwise) {
+    const guard = enclosingGuard(this.#client, this.#name);
+    const followsRefusal = guard?.wasRefused;
+    const { state = otherwise, version } = await this.#read();
+    if (followsRefusal) guard.reloadedRooms.add(this);
+    this.#version = version;
+    this.#copies.recordLoad(state, version);
+    return state;
+  }
+
+  async save(state) {
+    const save = this.#prepareSave(state);
+    await this.#awaitRollback();
+    this.#version = await this.#put(save).catch((error) => { throw recordFailedSave(this.#client, this.#name, error); });
+    this.#recordSave(state);
+    await this.#enablePolicy();
+  }
+
+  async change(modify, otherwise) {
+    const [state] = await Room.change(this.#client, [this], (states) => modify(states[0]), otherwise);
+    return state;
+  }
+
+  async delete() {
+    const headers = { ...idempotencyHeader(), 'if-match': this.#loadedVersion().etag };
+    await this.#awaitRollback();
+    const { error } = await this.#call('DELETE', '', { headers });
+    if (error && error.code !== 'not_found') throw asOutdated(error);
+  }
+
+  async guard(label, deadlineS, block, { lostS = 5 } = {}) {
+    await this.#awaitRollback();
+    const post = async (path, options) => requireSuccess(await this.#call('POST', `/updates${path}`, options));
+    const body = JSON.stringify({ label, deadline_s: deadlineS, holder: { id: randomUUID(), lost_s: lostS } });
+    const openResponse = await post('', { body, headers: idempotencyHeader() }).catch((error) => {
+      this.#rollbackPending = error instanceof UnknownOutcome;
+      throw error;
+    });
+    const { id } = openResponse.value;
+    const controller = new AbortController();
+    const heartbeatMs = lostS * 250; // four heartbeats within `lostS`
+    const sendHeartbeat = () => post(`/${id}/hold`, { timeoutMs: heartbeatMs, signal: controller.signal });
+    const heartbeatTimer = setInterval(() => sendHeartbeat().catch(() => {}), heartbeatMs);
+    const stop = () => {
+      this.#guardEpoch = undefined;
+      clearInterval(heartbeatTimer);
+      controller.abort();
+    };
+    this.#guardEpoch = openResponse.headers.get('x-lastgood-epoch');
+    const guard = { client: this.#client, name: this.#name, epoch: this.#guardEpoch };
+    const outerGuards = enclosingGuards.getStore()?.filter(({ client, name, epoch }) => epoch && (client !== this.#client || name !== this.#name));
+    try {
+      const result = await enclosingGuards.run([...outerGuards ?? [], guard], block);
+      await post(`/${id}/confirm`, { headers: idempotencyHeader() }).catch((error) => {
+        if (error.code !== 'conflict') throw error;
+        throw new Refused({ ...error.problem, detail: `the guard has rolled the room back: ${error.message}` });
+      });
+      guard.epoch = undefined; // timers that the block has started may outlive it
+      stop();
+      return result;
+    } catch (error) {
+      stop();
+      guard.reloadedRooms = new WeakSet();
+      this.#rollbackPending = true;
+      await post(`/${id}/abort`, { headers: idempotencyHeader() }).catch(() => {}); // if this fails, the missing heartbeats end the guard
+      throw error;
+    }
+  }
+
+  async *watch({ signal } = {}) {
+    let waitQuery = '';
+    let lastVersion;
+    while (!signal?.aborted) {
+      const path = `/watch?space=${encodeURIComponent(this.#name)}${waitQuery}`;
+      const { value } = requireSuccess(await this.#client.call('GET', path, { signal }));
+      waitQuery = value.spaces === null ? '' : `&index=${value.index}&wait=5s`; // null: the index is too old, so start again
+      for (const { epoch, lvc } of value.spaces ?? []) {
+        const version = `${epoch} ${lvc}`;
+        if (version === lastVersion) continue;
+        lastVersion = version;
+        yield { epoch, lvc };
+      }
+    }
+  }
+
+  static async change(client, rooms, modify, otherwise) {
+    rooms = Room.#validateRooms(client, rooms, 1, ATOMIC_ROOMS_MAX);
+    const names = rooms.map((room) => room.#name);
+    const deadline = Date.now() + client.patienceMs;
+    const initialJson = stringify(otherwise); // parsed for each use, because `modify` changes the result
+    let epochs = rooms.map((room) => room.#guardEpoch ?? guardedEpoch(client, room.#name)); // the guard may fail while this call is queued
+    const release = await client.queues.acquire(names, deadline);
+    const writerPause = new WriterPause(client, names);
+    try {
+      for (let pauseMs = CONFLICT_PAUSE_MIN_MS; ; pauseMs = Math.min(2 * pauseMs, RETRY_PAUSE_MS)) {
+        const txId = randomTxId();
+        await writerPause.beginIfDue(txId);
+        const loads = await Promise.all(rooms.map((room, i) => room.#read(epochs[i])));
+        epochs = loads.map(({ version }) => version.epoch);
+        const states = loads.map(({ state, notFound }) => {
+          if (notFound && initialJson === undefined) throw notFound;
+          return notFound ? parse(initialJson) : state;
+        });
+        const startedMs = performance.now();
+        const returnValue = await client.queues.runHolding(names, () => runWithFixedOrder(states, modify));
+        if (returnValue !== undefined) {
+          throw new TypeError('the function of change() must modify the state in place and return nothing; nothing was saved');
+        }
+        const modifyMs = performance.now() - startedMs;
+        checkStates(rooms, states);
+        const saves = rooms.map((room, i) => ({ room, base: loads[i].version, body: stringify(states[i]) }));
+        try {
+          if (saves.length > 1) await Room.#saveAtomically(client, saves, txId, writerPause);
+          else await rooms[0].#put({ ...saves[0], txId });
+          writerPause.pausedNames.clear(); // the save has ended the pauses
+          return states;
+        } catch (error) {
+          const isConflict = error instanceof Outdated && !error.rolledBack;
+          if (!isConflict || Date.now() + pauseMs > deadline) throw error;
+        }
+        writerPause.recordConflict(modifyMs);
+        await writerPause.end();
+        await sleep(Math.random() * pauseMs);
+      }
+    } finally {
+      await writerPause.end();
+      release();
+    }
+  }
+
+  static async #saveAtomically(client, saves, txId, writerPause) {
+    const body = `{"tx_id":"${txId}","saves":${Room.#encode(saves)}}`;
+    const { error } = await client.call('POST', '/states', { body });
+    writerPause.contendedName = error?.problem.space;
+    if (error?.code === 'gone') throw unknownOutcome('POST /states', error);
+    // A conflict without `space` means that the cluster's feature level is too low.
+    if (error?.code === 'conflict' && error.problem.space) throw new Outdated(false);
+    if (error) throw asOutdated(error);
+  }
+
+  static async saveBatch(client, rooms, states) {
+    rooms = Room.#validateRooms(client, rooms, 0, BATCH_ROOMS_MAX);
+    checkStates(rooms, states);
+    const saves = rooms.map((room, i) => ({ ...room.#prepareSave(states[i]), state: states[i] }));
+    const failures = new Map();
+    for (const room of rooms) await room.#awaitRollback();
+    if (saves.length) await Room.#sendBatch(client, saves, undefined, Date.now() + client.patienceMs);
+    // The follow-up requests share one timeout, so that an outage does not cost a timeout for each room.
+    const timeout = new AbortController();
+    const timer = startTimer(() => timeout.abort(), client.patienceMs);
+    for (const save of saves) {
+      try {
+        save.room.#version = save.error ? await save.room.#findEarlierAttempt(save, save.error, timeout.signal) : save.version;
+        save.room.#recordSave(save.state);
+      } catch (error) {
+        failures.set(save.room.#name, recordFailedSave(client, save.room.#name, error));
+      }
+    }
+    for (const room of rooms) if (!failures.has(room.#name)) await room.#enablePolicy(timeout.signal);
+    clearTimeout(timer);
+    return failures;
+  }
+
+  // Sets `version` or `error` in each save. Saves that failed temporarily, or that belong to another cluster of a fleet,
+  // are sent again. Throws only if the first request fails as a whole.
+  static async #sendBatch(client, saves, cluster, deadline) {
+    const body = `{"atomic":false,"saves":${Room.#encode(saves)}}`;
+    const response = await client.call('POST', '/states', { body, cluster, timeoutMs: 20_000 });
+    const retriesByCluster = new Map();
+    const retry = (save, targetCluster) => retriesByCluster.set(targetCluster, [...retriesByCluster.get(targetCluster) ?? [], save]);
+    const fail = (save, error) => { save.error = save.uncertain ? unknownOutcome('POST /states', error) : error; };
+    for (const [i, row] of requireSuccess(response).value.saved.entries()) {
+      const save = saves[i];
+      const error = row.status === 200 ? undefined : new Refused(row);
+      save.uncertain ||= response.uncertain;
+      if (!error) save.version = parseETag(row.etag);
+      else if (isConclusive(row.status)) save.error = error;
+      else if (row.cluster && !cluster) retry(save, row.cluster);
+      else if (isPermanent(row.status)) fail(save, error);
+      else {
+        save.uncertain ||= mayBeApplied(row.status, error);
+        if (Date.now() > deadline) fail(save, error);
+        else retry(save, cluster);
+      }
+    }
+    await Promise.all([...retriesByCluster].map(async ([targetCluster, retries]) => {
+      if (targetCluster === cluster) await sleep(RETRY_PAUSE_MS);
+      await Room.#sendBatch(client, retries, targetCluster, deadline).catch((error) => retries.forEach((save) => fail(save, error)));
+    }));
+  }
+
+  static #encode(saves) {
+    return `[${saves.map(({ room, base, txId, body }) => {
+      const fields = JSON.stringify({ space: room.#name, if_match: base.etag, tx_id: txId });
+      return `${fields.slice(0, -1)},"state":${body}}`;
+    })}]`;
+  }
+
+  // Validates the rooms of one call. Returns a copy, because the caller may reuse its array.
+  static #validateRooms(client, rooms, min, max) {
+    if (!Array.isArray(rooms) || !rooms.every((room) => room instanceof Room && room.#client === client)) {
+      throw new TypeError('rooms must be an array of rooms that this client has opened or listed');
+    }
+    if (rooms.length < min || rooms.length > max) throw new RangeError(`expected ${min} to ${max} rooms, but got ${rooms.length}`);
+    const duplicate = rooms.map((room) => room.#name).sort().find((name, i, names) => name === names[i + 1]);
+    if (duplicate) throw new TypeError(`room "${duplicate}" appears more than once in the call`);
+    return [...rooms];
+  }
+
+  #call(method, suffix, options) { return this.#client.call(method, this.#path + suffix, options); }
+
+  // Returns the current version with its `state`, or with the error `notFound` if no state has been saved.
+  async #read(expectedEpoch) {
+    await this.#awaitRollback();
+    const response = await this.#call('GET', '/state');
+    const isEmpty = response.error?.code === 'not_found' && response.headers.has('etag');
+    const state = isEmpty ? undefined : requireSuccess(response).value;
+    const version = versionOf(response);
+    // Code whose changes were rolled back may be faulty, so it must not continue with the restored state.
+    if ((expectedEpoch ?? this.#guardEpoch ?? version.epoch) !== version.epoch) throw rolledBackError(this.#client, this.#name);
+    return { state, version, notFound: response.error };
+  }
+
+  #loadedVersion({ isSave = false } = {}) {
+    if (!this.#version) throw new Error(`load the room before you save or delete it: "${this.#name}" has not been loaded`);
+    const guard = enclosingGuard(this.#client, this.#name);
+    if (isSave && guard?.reloadedRooms?.has(this)) return this.#version;
+    // The node rejects an older epoch. A newer one was loaded after the guard had been rolled back.
+    if (Number(this.#version.epoch) > Number(guard?.epoch ?? Infinity)) {
+      const error = rolledBackError(this.#client, this.#name);
+      throw isSave ? recordFailedSave(this.#client, this.#name, error) : error;
+    }
+    return this.#version;
+  }
+
+  #recordSave(state) {
+    this.#copies.recordSave(state, this.#name);
+    warnOfSaveAfterFailedGuard(this.#client, this.#name);
+  }
+
+  // The ID is derived from the content, so the save is recognized if the program retries it after an UnknownOutcome.
+  #prepareSave(state) {
+    const base = this.#loadedVersion({ isSave: true });
+    const body = stringify(state);
+    if (base.partial) throw new Error(`load room "${this.#name}" before you save it: the listing did not return its whole state`);
+    return { room: this, base, body, txId: createHash('sha256').update(this.#id + base.etag + body).digest('hex').slice(0, 32) };
+  }
+
+  // Returns the new version. If-Match prevents a retry from being applied twice, so no idempotency key is needed.
+  async #put(save) {
+    const response = await this.#call('PUT', `/state?tx_id=${save.txId}`, { body: save.body, headers: { 'if-match': save.base.etag } });
+    return response.error ? this.#findEarlierAttempt(save, response.error) : versionOf(response);
+  }
+
+  // Returns the version that an earlier attempt of a rejected save created, and throws if there is none. Any save may
+  // have been sent twice, because proxies also retry requests.
+  async #findEarlierAttempt({ base, txId }, error, signal) {
+    if (error.code !== 'precondition_failed' || 'epoch' in error.problem) throw asOutdated(error);
+    const nextVersionQuery = `?at=lvc:${base.lvc + 1}`;
+    try {
+      const moment = requireSuccess(await this.#call('GET', `/moment${nextVersionQuery}`, { signal })).value;
+      if (moment.tx_id === txId) return versionOf(requireSuccess(await this.#call('GET', `/state${nextVersionQuery}`, { signal })));
+      if (!moment.tx_id) throw new Error('the version has no tx_id');
+    } catch (cause) {
+      throw unknownOutcome('cannot determine which client saved', cause);
+    }
+    throw new Outdated(false);
+  }
+
+  // Follows a successful save, which must not be reported as failed. After an error, the next save tries again.
+  async #enablePolicy(signal) {
+    if (!this.#needsPolicy) return;
+    this.#needsPolicy = await this.#call('PATCH', '', { body: CONDITIONAL_POLICY, signal }).then(({ error }) => !!error, () => true);
+  }
+
+  async #awaitRollback() {
+    if (this.#rollbackPending) requireSuccess(await this.#call('GET', `?holder=${this.#id}`));
+    this.#rollbackPending = false;
+  }
+}
+
+let hasWarnedOfSharedHandle = false;
+
+// Detects that two objects that a handle loaded at one version are both saved, so that one overwrites the other.
+class LoadedCopies {
+  #groups = new WeakMap(); // by unsaved object; the objects of one version share a group
+  #currentGroup;
+
+  recordLoad(state, { etag }) {
+    if (this.#currentGroup?.etag !== etag) this.#currentGroup = { etag, saveCount: 0 };
+    if (typeof state === 'object' && state !== null) this.#groups.set(state, this.#currentGroup);
+  }
+
+  recordSave(state, name) {
+    const group = this.#groups.get(state);
+    if (!group) return;
+    this.#groups.delete(state);
+    group.saveCount += 1;
+    if (group.saveCount === 1 || hasWarnedOfSharedHandle) return;
+    hasWarnedOfSharedHandle = true;
+    process.emitWarning(`two objects that were loaded at one version of room "${name}" have both been saved, so the changes of one `
+      + 'are lost. Use change(), or a separate handle for each request.', 'LastgoodWarning');
+  }
+}
+
+// Each state is saved to the room at its position, so sorting the array would swap the states of the rooms.
+async function runWithFixedOrder(states, modify) {
+  const sort = (compare) => {
+    if ([...states].sort(compare).every((state, i) => Object.is(state, states[i]))) return states;
+    throw new TypeError('sorting the states of change() would save them to the wrong rooms; sort a copy, as in [...states].sort()');
+  };
+  Object.defineProperty(states, 'sort', { value: sort, configurable: true });
+  try {
+    return await modify(states);
+  } finally {
+    Reflect.deleteProperty(states, 'sort'); // change() returns this array
+  }
+}
+
+// Delays other writers for a change that keeps losing to them. Correctness still rests on If-Match.
+class WriterPause {
+  pausedNames = new Set(); // includes the rooms whose request had no response
+  contendedName; // the room that caused the last conflict
+  #client;
+  #names;
+  #txId;
+  #conflictCount = 0;
+  #pauseCount = 0;
+  #isDue = false;
+
+  constructor(client, names) {
+    this.#client = client;
+    this.#names = names;
+  }
+
+  recordConflict(modifyMs) {
+    this.#conflictCount += 1;
+    const canHelp = this.#client.pause && this.#pauseCount < WRITER_PAUSES_MAX && modifyMs <= MODIFY_MS_MAX;
+    this.#isDue = canHelp && this.#conflictCount >= UNPAUSED_ATTEMPTS;
+  }
+
+  // The contended room goes first. If another call has paused it, pausing the others would be useless.
+  async beginIfDue(txId) {
+    if (!this.#isDue) return;
+    this.#txId = txId;
+    const firstName = this.contendedName ?? this.#names[0];
+    await this.#request(firstName, WRITER_PAUSE_MS);
+    if (!this.pausedNames.size) return;
+    this.#pauseCount += 1;
+    await Promise.all(this.#names.filter((name) => name !== firstName).map((name) => this.#request(name, WRITER_PAUSE_MS)));
+  }
+
+  // If this fails, the pauses still expire.
+  async end() {
+    await Promise.all([...this.pausedNames].map((name) => this.#request(name, 0)));
+    this.pausedNames.clear();
+  }
+
+  async #request(name, durationMs) {
+    const body = JSON.stringify({ tx_id: this.#txId, seconds: durationMs / 1000, replace: false });
+    const { status } = await this.#client.postOnce(`/spaces/${encodeURIComponent(name)}/pause`, body, WRITER_PAUSE_MS);
+    const wasRejected = status >= 400 && status < 500;
+    if (!wasRejected) this.pausedNames.add(name);
+  }
+}
+
+const enclosingChanges = new AsyncLocalStorage();
+
+// Runs a client's changes of each room one at a time. This only avoids conflicts; correctness rests on If-Match.
+class ChangeQueues {
+  #waiters = new Map(); // has an entry for each room that a change holds
+  #patienceMs;
+
+  constructor(patienceMs) { this.#patienceMs = patienceMs; }
+
+  // Returns a function that releases the rooms. Acquiring them in the order of their names prevents deadlocks.
+  async acquire(names, deadline) {
+    const outerChanges = this.#enclosingRunningChanges().filter(({ queues }) => queues === this);
+    const nestedName = names.find((name) => outerChanges.some((change) => change.names.includes(name)));
+    if (nestedName) throw new Error(`nested change() of room "${nestedName}": modify the state of the outer call instead`);
+    const acquiredNames = [];
+    const release = () => acquiredNames.forEach((name) => this.#handOver(name));
+    for (const name of [...names].sort()) {
+      if (!this.#waiters.has(name)) this.#waiters.set(name, new Set());
+      else if (!await this.#wait(name, deadline)) {
+        release();
+        const detail = `waited ${this.#patienceMs} ms (patienceMs) for this client's other changes of room "${name}"; nothing was saved`;
+        throw new Refused({ status: 429, code: 'rate_limited', detail, space: name });
+      }
+      acquiredNames.push(name);
+    }
+    return release;
+  }
+
+  // Runs the user's function in a context in which `acquire` detects nested calls.
+  async runHolding(names, block) {
+    const change = { queues: this, names, running: true };
+    try {
+      return await enclosingChanges.run([...this.#enclosingRunningChanges(), change], block);
+    } finally {
+      change.running = false; // timers that the function has started inherit the context and outlive it
+    }
+  }
+
+  #enclosingRunningChanges() { return enclosingChanges.getStore()?.filter(({ running }) => running) ?? []; }
+
+  #wait(name, deadline) {
+    return new Promise((resolve) => {
+      const waiters = this.#waiters.get(name);
+      const timer = startTimer(() => wake(false), deadline - Date.now());
+      const wake = (acquired) => {
+        clearTimeout(timer);
+        waiters.delete(wake);
+        resolve(acquired);
+      };
+      waiters.add(wake);
+    });
+  }
+
+  #handOver(name) {
+    const [wake] = this.#waiters.get(name);
+    if (wake) wake(true);
+    else this.#waiters.delete(name);
+  }
+}
+
+// A node lists only its own cluster, so the listings of a fleet's clusters are merged here.
+async function* listStates(client, addCounts, prefix = '', options = {}) {
+  // An ignored filter would list every room, and the caller may go on to delete or overwrite them.
+  if (typeof options !== 'object') throw new TypeError(`expected the options { where, path }, but got a ${typeof options}`);
+  const { where, path, ...otherOptions } = options;
+  const [unknownOption] = Object.keys(otherOptions);
+  if (unknownOption) throw new TypeError(`unknown option "${unknownOption}": expected where or path`);
+  let otherClusters; // the clusters other than the one that returned the first page
+  const loadNextPage = async (cursor) => {
+    const { cluster, after } = cursor;
+    const query = new URLSearchParams(Object.entries({ prefix, where, path, after, limit: PAGE_ROWS }).filter(([, value]) => value));
+    const { headers, value } = requireSuccess(await client.call('GET', `/states?${query}`, { cluster }));
+    const missingClusters = headers.get('lastgood-missing-clusters')?.split(', ').map((entry) => entry.split('=')[0]) ?? [];
+    otherClusters ??= missingClusters;
+    // If a failover has led to another cluster, that one reports the intended cluster as missing. Ask again by name.
+    cursor.cluster ??= missingClusters.find((name) => !otherClusters.includes(name));
+    if (cursor.cluster !== cluster) return;
+    cursor.rows = value.states;
+    cursor.after = value.next;
+    addCounts(value);
+  };
+  const cursors = [{}];
+  await loadNextPage(cursors[0]);
+  cursors.push(...otherClusters.map((cluster) => ({ cluster, rows: [] })));
+  for (;;) {
+    let lowestCursor;
+    for (const cursor of cursors) {
+      while (!cursor.rows.length && cursor.after !== null) await loadNextPage(cursor);
+      if (cursor.rows.length && (!lowestCursor || cursor.rows[0].space < lowestCursor.rows[0].space)) lowestCursor = cursor;
+    }
+    if (!lowestCursor) return;
+    const row = lowestCursor.rows.shift();
+    const version = { ...parseETag(row.etag), partial: !!path || !('state' in row) };
+    // The handle is not enumerable, so that a row can be serialized as it is.
+    yield Object.defineProperty(row, 'room', { value: new Room(client, row.space, version) });
+  }
+}
+
+// The cluster recognizes the retry of a put or a delete for five minutes, so the retries must end well before that.
+const PUT_RETRY_MAX_MS = 120_000;
+
+async function put(client, name, state, options = {}) {
+  // An ignored option could overwrite a state that the caller wanted to keep.
+  if (typeof options !== 'object' || Object.keys(options).some((option) => option !== 'ifAbsent')) {
+    throw new TypeError(`expected the options { ifAbsent }, but got ${JSON.stringify(options)}`);
+  }
+  checkName(name);
+  const body = stringify(state);
+  const headers = options.ifAbsent ? { 'if-none-match': '*' } : {};
+  if (body === undefined) throw new TypeError(`the state for "${name}" is not a JSON value; nothing was saved`);
+  const retryMs = Math.min(client.patienceMs, PUT_RETRY_MAX_MS);
+  const epoch = guardedEpoch(client, name);
+  const query = `?create=true&tx_id=${randomTxId()}${epoch ? `&epoch=${epoch}` : ''}`;
+  const { error } = await client.call('PUT', `${spacePath(name)}/state${query}`, { body, headers, retryMs });
+  if (epoch && isFromRollback(error)) throw rolledBackError(client, name);
+  if (error && error.code !== 'precondition_failed') throw error;
+  return !error;
+}
+
+async function get(client, name, otherwise) {
+  checkName(name);
+  const response = await client.call('GET', `${spacePath(name)}/state`);
+  return response.error?.code === 'not_found' ? otherwise : requireSuccess(response).value;
+}
+
+async function deleteByName(client, name) {
+  checkName(name);
+  const retryMs = Math.min(client.patienceMs, PUT_RETRY_MAX_MS);
+  const epoch = guardedEpoch(client, name);
+  const path = spacePath(name) + (epoch ? `?epoch=${epoch}` : '');
+  const { error } = await client.call('DELETE', path, { headers: idempotencyHeader(), retryMs });
+  if (epoch && isFromRollback(error)) throw rolledBackError(client, name);
+  if (error && error.code !== 'not_found') throw error;
+  return !error;
+}
+
+const isFromRollback = (error) => error?.code === 'stale_epoch' && 'epoch' in error.problem;
+
+// A missing argument must not select the room "undefined", and a URL would lose the segments "." and "..".
+function checkName(name) {
+  if (typeof name !== 'string') throw new TypeError(`the name must be a string, but got ${typeof name}`);
+  if (['.', '..', ''].includes(name)) throw new Refused({ status: 400, code: 'bad_request', detail: `invalid room name "${name}"` });
+}
+
+const NAME_LENGTH_MAX = 128;
+
+export function spaceName(key) {
+  if (typeof key !== 'string' || !key) throw new TypeError(`a key must be a non-empty string, but got ${key === '' ? '""' : typeof key}`);
+  if (/\p{Surrogate}/u.test(key)) throw new TypeError(`the key ${JSON.stringify(key)} contains an unpaired surrogate`);
+  const escape = (character) => Buffer.from(character).toString('hex').toUpperCase().replace(/../g, '~$&');
+  const name = key.replace(/^[._:-]|[^A-Za-z0-9._:-]/gu, escape);
+  if (name.length <= NAME_LENGTH_MAX) return name;
+  const suffix = `~~${createHash('sha256').update(key).digest('hex').slice(0, 32)}`;
+  return name.slice(0, NAME_LENGTH_MAX - suffix.length) + suffix;
+}
+
+export function spaceKey(name) {
+  const escaped = name.replaceAll('~', '%');
+  try {
+    const key = decodeURIComponent(escaped);
+    return spaceName(key) === name ? key : undefined;
+  } catch {
+    return undefined;
+  }
+}
+
+// The fast path of a node does not decode %3A.
+const spacePath = (name) => `/spaces/${encodeURIComponent(name).replaceAll('%3A', ':')}`;
+
+function checkStates(rooms, states) {
+  if (!Array.isArray(states) || states.length !== rooms.length || states.includes(undefined)) {
+    throw new TypeError(`expected an array with one state for each of the ${rooms.length} rooms; nothing was saved`);
+  }
+}
+
+function versionOf({ headers }) {
+  const etag = headers.get('etag').replace(/^W\//, ''); // a compressing proxy adds W/, which nodes before 0.6 reject
+  return { etag, epoch: headers.get('x-lastgood-epoch'), lvc: Number(headers.get('x-lastgood-lvc')) };
+}
+
+// The ETag of a state is "UID-EPOCH-LVC".
+function parseETag(etag) {
+  const [, epoch, lvc] = etag.slice(1, -1).split('-');
+  return { etag, epoch, lvc: Number(lvc) };
+}
+
+const asOutdated = (error) => (error.code === 'precondition_failed' ? new Outdated('epoch' in error.problem) : error);
+const randomTxId = () => randomUUID().replaceAll('-', '');
+// Node.js would fire a longer timer, such as one for a `patienceMs` of Infinity, immediately.
+const startTimer = (callback, delayMs) => setTimeout(callback, Math.max(0, Math.min(delayMs, 2 ** 31 - 1)));
+
+// A request with an idempotency key is applied once, no matter how often it is sent.
+const idempotencyHeader = () => ({ 'idempotency-key': randomUUID() });
+
+// Returns `{ headers, value }` for a successful response, and throws the error of any other.
+function requireSuccess({ error, headers, text }) {
+  if (error) throw error;
+  return { headers, get value() { return parse(text); } };
+}
+
+// Returns `{ status, headers, text }`, with `error` if the request was rejected. If no node responded, there is only `error`.
+async function sendOnce(url, options, timeoutMs, signal) {
+  const controller = new AbortController();
+  const stop = () => controller.abort();
+  const timer = setTimeout(stop, timeoutMs);
+  signal?.addEventListener('abort', stop);
+  try {
+    const response = await fetchWithRedirect(url, { ...options, signal: controller.signal });
+    const { ok, status, statusText, headers } = response;
+    const text = await response.text();
+    if (ok) return { status, headers, text };
+    const problem = parseProblem(text, headers.get('content-type'));
+    if (problem) return { status, headers, error: new Refused(problem) };
+    // A proxy has no route to a node, or received no response from it. That says nothing about the room or the request.
+    if (status === 404 || status >= 500) {
+      return { error: new Error(`status ${status} from ${new URL(url).origin} came from a proxy or another server, not from a node`) };
+    }
+    return { status, headers, error: new Refused({ status, detail: `${status} ${statusText}` }) };
+  } catch (error) {
+    return { error: error.cause ?? error }; // `fetch` itself says only "fetch failed"
+  } finally {
+    clearTimeout(timer);
+    signal?.removeEventListener('abort', stop);
+  }
+}
+
+// Returns a node's problem document, or undefined for any other body. A gateway may have rewritten `contentType`.
+function parseProblem(text, contentType) {
+  try {
+    const body = JSON.parse(text);
+    const isMarked = body.type === `urn:lastgood:${body.code}` || contentType?.startsWith('application/problem+json');
+    return isMarked && typeof body.code === 'string' ? body : undefined;
+  } catch {
+    return undefined;
+  }
+}
+
+// In a fleet, a node redirects to the room's cluster. `fetch` would drop the token when following the redirect.
+async function fetchWithRedirect(url, options) {
+  const response = await fetch(url, { ...options, redirect: 'manual' });
+  if (response.status !== 307) return response;
+  await response.arrayBuffer();
+  const redirectUrl = new URL(response.headers.get('location'), url);
+  const { authorization, ...headersWithoutToken } = options.headers;
+  const isTrusted = redirectUrl.protocol === 'https:' || redirectUrl.hostname === new URL(url).hostname;
+  return fetch(redirectUrl, { ...options, headers: isTrusted ? options.headers : headersWithoutToken });
+}
+
+// JSON.parse would round 76561198000000001, so such numbers pass through it and JSON.stringify as marked strings.
+const NUMBER_MARK = randomUUID();
+const MARKED_NUMBER = new RegExp(`"${NUMBER_MARK}([^"]+)"`, 'g');
+const significantDigits = (number) => number.replace(/e.*|[-.]/gi, '').replace(/^0+|0+$/g, '');
+// From 22 digits on, an integer would be saved as 1e+21, which other languages read as a float.
+const fitsInNumber = (number, nearest = String(Number(number))) =>
+  number === nearest || (significantDigits(number) === significantDigits(nearest) && !/^-?\d{22,}$/.test(number));
+
+function parse(text) {
+  if (!/\d[\d.]{15}|\de[+-]?\d{3}/i.test(text)) return JSON.parse(text); // a number holds any 15 digits
+  let inString = false;
+  const marked = text.replace(/\\.|"|-?\d[\d.e+-]*/gi, (token) => {
+    if (token === '"') inString = !inString;
+    return inString || token === '"' || fitsInNumber(token) ? token : `"${NUMBER_MARK}${token}"`;
+  });
+  if (marked === text) return JSON.parse(text);
+  return JSON.parse(marked, (_, value) => {
+    if (typeof value !== 'string' || !value.startsWith(NUMBER_MARK)) return value;
+    const number = value.slice(NUMBER_MARK.length);
+    return /[.e]/i.test(number) ? new LongDecimal(number) : BigInt(number);
+  });
+}
+
+function stringify(state) {
+  const ancestors = []; // the objects that contain the current value, and their keys
+  const keys = [];
+  function mark(key, value) {
+    if (typeof value === 'bigint' || value instanceof LongDecimal) return NUMBER_MARK + value.toString();
+    if (typeof value !== 'object' || value === null) return value;
+    while (ancestors.length && ancestors.at(-1) !== this) {
+      ancestors.pop();
+      keys.pop();
+    }
+    ancestors.push(value);
+    keys.push(Array.isArray(this) ? '*' : key);
+    if ((value instanceof Map || value instanceof Set) && value.size) warnOfLostEntries(value, keys.slice(1).join('/'));
+    return value;
+  }
+  return JSON.stringify(state, mark)?.replace(MARKED_NUMBER, '$1');
+}
+
+const WARNED_PATHS_MAX = 100; // a path may contain the ID of a player, so there can be any number of them
+const warnedPaths = new Set();
+
+// This is no error, because a program may keep a transient Map or Set in its state.
+function warnOfLostEntries(collection, path) {
+  if (warnedPaths.has(path) || warnedPaths.size >= WARNED_PATHS_MAX) return;
+  warnedPaths.add(path);
+  const [type, replacement] = collection instanceof Map ? ['Map', 'a plain object'] : ['Set', 'an array'];
+  process.emitWarning(`the ${type} at ${path ? `"${path}"` : 'the root of the state'} is saved as {}, so its entries are lost. `
+    + `Use ${replacement}, or give it a toJSON method.`, 'LastgoodWarning');
+}
