@@ -37,7 +37,7 @@ packages=$(apt-cache depends --recurse --no-{recommends,suggests,conflicts,break
   ls -d /bin /sbin /lib /lib64
   find /usr/lib/python3.* -path '*/__pycache__*' # No package lists the bytecode, but health checks are slow without it.
 } | tar -C / --no-recursion --ignore-failed-read -cf - -T - 2>/dev/null | docker import - lastgood-base >/dev/null
-docker build --quiet --network none --build-arg BASE=lastgood-base -t lastgood:0.12.0 .
+docker build --quiet --network none --build-arg BASE=lastgood-base -t lastgood:0.13.0 .
 
 .venv/bin/python -m pytest -q tests/system/operations/test_compose.py "$@"
 make compose-partition
