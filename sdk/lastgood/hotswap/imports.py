@@ -232,17 +232,12 @@ def _imported_names(text: bytes, package: str) -> tuple[frozenset[str], frozense
     return _with_parent_packages(static_names + dynamic_names), _with_parent_packages(dynamic_names)
 
 
-def parse_source(text: bytes, attempts_max: int = 5) -> ast.Module:
+def parse_source(text: bytes) -> ast.Module:
     """Parses source code. Invalid code counts as empty, because importing it will report the error."""
     try:
         return ast.parse(text)
     except SyntaxError, ValueError:
         return ast.Module([], [])
-    except SystemError:
-        # Python 3.11.7 intermittently reports a "recursion depth mismatch", probably when two parses overlap.
-        if attempts_max == 1:
-            raise
-        return parse_source(text, attempts_max - 1)
 
 
 def _with_parent_packages(names: list[str]) -> frozenset[str]:

@@ -134,18 +134,13 @@ def _build_field_table(messages: list[Any]) -> list[Fields]:
         {
             field.number: (
                 _TYPE_NAMES[field.type - 1],
-                _is_repeated(field),
+                field.is_repeated,
                 -1 if field.message_type is None else indexes_by_name[field.message_type.full_name],
             )
             for field in sorted(message.fields, key=lambda field: field.number)
         }
         for message in messages
     ]
-
-
-def _is_repeated(field: Any) -> bool:
-    """Older protobuf releases have `label` instead of `is_repeated`."""
-    return bool(field.is_repeated if hasattr(field, "is_repeated") else field.label == field.LABEL_REPEATED)
 
 
 def _describe_field(type_name: str, is_repeated: bool) -> str:

@@ -121,7 +121,7 @@ async def test_one_task_may_save_its_objects_in_any_order(room: lastgood.Space) 
     first, second = await room.load(), await room.load()
     first["coins"] = 1
     await room.save(first)
-    await asyncio.wait_for(room.save(second), 60)  # Python 3.11 runs it in another task
+    await asyncio.wait_for(room.save(second), 60)
     await (await room.store.space(room.name)).save({"coins": 2})
     await room.load()
     await room.save(first)

@@ -108,7 +108,7 @@ class DatabaseWrapper(base.DatabaseWrapper):
         connection = dbapi.connect(**conn_params)
         connection.raw._vfs.context.continues_after_rollback = self._continues_after_rollback
         register(connection)
-        for command in ("PRAGMA foreign_keys = ON", *getattr(self, "init_commands", ())):  # since Django 5.1
+        for command in ("PRAGMA foreign_keys = ON", *self.init_commands):
             connection.executescript(command)
         return connection
 

@@ -83,7 +83,7 @@ def test_source_is_read_every_time(tmp_path: Path, monkeypatch: pytest.MonkeyPat
         ("1 / 0", ZeroDivisionError),
         ("raise SystemExit(3)", SystemExit),
         ("from rules import later\nlater = 1", ImportError),
-        ("\0", SyntaxError if sys.version_info >= (3, 11, 4) else ValueError),
+        ("\0", SyntaxError),
     ],
 )
 def test_load_raises_the_error_of_the_import(tmp_path: Path, source: str, error: type[BaseException]) -> None:
