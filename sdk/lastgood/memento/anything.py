@@ -18,6 +18,7 @@ import msgspec.inspect
 
 from lastgood.memento import exact
 from lastgood.memento.comparison import DEPTH_MAX
+from lastgood.memento.declarations import explain_recursive_alias
 from lastgood.memento.defaults import DefaultsFiller
 from lastgood.memento.frame import DamagedMemento, Incompatible, Kind, Memento, Unsavable
 from lastgood.memento.mirrors import has_fields, is_model
@@ -103,6 +104,8 @@ def unpack_anything(memento: Memento, kind: Any = None) -> Any:
     except msgspec.ValidationError as error:
         raise Incompatible(f"{error}: the state was saved as {memento.schema!r} version {memento.version}") from error
     except (msgspec.DecodeError, ValueError, RecursionError) as error:
+        if isinstance(error, RecursionError) and (problem := explain_recursive_alias(kind)):
+            raise TypeError(problem) from None
         raise DamagedMemento(f"{memento.schema}: the payload can't be read: {error}") from error
 
 

@@ -14,6 +14,7 @@ from typing import Any, Final
 import msgspec
 from msgspec import inspect
 
+from lastgood.memento.declarations import class_of
 from lastgood.memento.pydantic_dataclasses import fill_field_defaults, is_pydantic_dataclass, warn_if_invalid
 
 COLLECTION_TYPES: Final = (list, tuple, set, frozenset)
@@ -98,8 +99,7 @@ class DefaultsFiller:
 
 def _class_of(node: inspect.Type) -> Any:
     """Returns the class of a node without its type arguments, or None."""
-    cls = getattr(node, "cls", None)
-    return getattr(cls, "__origin__", cls)
+    return class_of(getattr(node, "cls", None))
 
 
 def _class_level_defaults(node: inspect.Type) -> list[str]:

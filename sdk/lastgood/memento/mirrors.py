@@ -4,7 +4,6 @@ A class without excluded fields, including those of nested types, is its own mir
 """
 
 import dataclasses
-import types
 import typing
 from collections.abc import Callable, Collection
 from functools import partial
@@ -12,11 +11,14 @@ from typing import Any, Final, Union
 
 import msgspec
 
+from lastgood.memento.declarations import annotations_of, class_of, field_types, resolve_alias
 from lastgood.memento.frame import Unsavable
 from lastgood.memento.pydantic_dataclasses import default_of, is_field_info
 
 Converter = Callable[[Any], Any]
 SEQUENCES: Final = (list, tuple, set, frozenset)
+# The class in which `__struct_defaults__` wraps a default factory.
+_FACTORY: Final = type(msgspec.defstruct("S", [("f", Any, msgspec.field(default_factory=list))]).__struct_defaults__[0])
 
 
 @dataclasses.dataclass(frozen=True)
@@ -29,10 +31,17 @@ class Mirror:
 
 
 class MirrorBuilder:
-    """Builds the mirrors for one codec. `excluded` contains field names such as `Player.lock`."""
+    """Builds the mirrors for one codec. `excluded` contains field names such as `Player.lock`.
 
-    def __init__(self, excluded: Collection[str]) -> None:
+    Releases before 0.13.0 did not look into aliases and generic classes. `resolves_types=False` gives the types that
+    they stored.
+    """
+
+    def __init__(self, excluded: Collection[str], *, resolves_types: bool = True) -> None:
         self._excluded = frozenset(excluded)
+        self._resolves_types = resolves_types
+        self._unfinished_classes: set[Any] = set()
+        self._recursive_classes: set[Any] = set()
         self._matched_exclusions: set[str] = set()
         self._mirrors_by_class: dict[Any, Mirror] = {}
 
@@ -46,7 +55,7 @@ class MirrorBuilder:
         unknown_names = sorted(self._excluded - self._matched_exclusions)
         if unknown_names:
             field_names = ", ".join(
-                f"{cls.__name__}.{field.name}" for cls in self._mirrors_by_class for field in fields_of(cls)
+                f"{cls.__name__}.{field.name}" for cls in self._mirrors_by_class for field in fields_of(class_of(cls))
             )
             raise ValueError(
                 f"exclude: there is no field {', '.join(unknown_names)}; the fields are {field_names or 'none'}"
@@ -58,7 +67,10 @@ class MirrorBuilder:
         return {mirror.saved_type: cls for cls, mirror in self._mirrors_by_class.items()}
 
     def _mirror_type(self, declared_type: Any) -> Mirror:
-        if has_fields(declared_type):
+        if self._resolves_types and (resolved_type := resolve_alias(declared_type)) is not declared_type:
+            mirror = self._mirror_type(resolved_type)
+            return Mirror(declared_type) if mirror.to_mirror is None else mirror
+        if has_fields(class_of(declared_type) if self._resolves_types else declared_type):
             return self._mirror_class(declared_type)
         origin = typing.get_origin(declared_type)
         arguments = typing.get_args(declared_type)
@@ -69,7 +81,7 @@ class MirrorBuilder:
             return Mirror(declared_type) if mirror.to_mirror is None else mirror
         if origin is typing.Literal:
             return Mirror(declared_type)
-        if origin in (Union, types.UnionType):
+        if origin is Union:
             return self._mirror_union(declared_type, arguments)
         mirrors = [argument if argument is Ellipsis else self._mirror_type(argument) for argument in arguments]
         if all(item is Ellipsis or item.to_mirror is None for item in mirrors):
@@ -77,6 +89,9 @@ class MirrorBuilder:
         return _mirror_container(declared_type, origin, mirrors)
 
     def _mirror_union(self, union: Any, members: tuple[Any, ...]) -> Mirror:
+        if self._resolves_types and (resolved_members := tuple(map(resolve_alias, members))) != members:
+            mirror = self._mirror_type(Union[resolved_members])  # noqa: UP007 - an alias may stand for another union
+            return Mirror(union) if mirror.to_mirror is None else mirror
         mirrors = [self._mirror_type(member) for member in members]
         mirrored_members = [
             (member, mirror) for member, mirror in zip(members, mirrors, strict=True) if mirror.to_mirror is not None
@@ -84,20 +99,23 @@ class MirrorBuilder:
         if not mirrored_members:
             return Mirror(union)
         for member, _ in mirrored_members:
-            if not has_fields(member):
+            if not has_fields(class_of(member)):
                 raise Unsavable(f"{union!r}: exclusions inside a union work for its classes, not for {member!r}")
-        to_mirror_by_class = {member: mirror.to_mirror for member, mirror in mirrored_members}
+        to_mirror_by_class = {class_of(member): mirror.to_mirror for member, mirror in mirrored_members}
         from_mirror_by_class = {mirror.saved_type: mirror.from_mirror for _, mirror in mirrored_members}
         saved_type: Any = Union[tuple(mirror.saved_type for mirror in mirrors)]  # noqa: UP007
         return Mirror(saved_type, _dispatch_by_class(to_mirror_by_class), _dispatch_by_class(from_mirror_by_class))
 
-    def _mirror_class(self, cls: Any) -> Mirror:
-        if cls in self._mirrors_by_class:
-            return self._mirrors_by_class[cls]
+    def _mirror_class(self, declared_type: Any) -> Mirror:
+        if declared_type in self._unfinished_classes:
+            self._recursive_classes.add(declared_type)
+        if declared_type in self._mirrors_by_class:
+            return self._mirrors_by_class[declared_type]
         # This placeholder ends the recursion for a class that contains itself. If it is wrong, the class is rejected.
-        mirror = Mirror(cls)
-        self._mirrors_by_class[cls] = mirror
-        hints = typing.get_type_hints(cls, include_extras=True)
+        mirror = self._mirrors_by_class[declared_type] = Mirror(declared_type)
+        self._unfinished_classes.add(declared_type)
+        cls = class_of(declared_type)
+        hints = field_types(declared_type) if self._resolves_types else annotations_of(cls)
         saved_fields = []
         field_mirrors = {}
         fields = fields_of(cls)
@@ -114,10 +132,11 @@ class MirrorBuilder:
                 field_mirrors[field.name] = field_mirror
             saved_fields.append((field, field_mirror.saved_type))
         if field_mirrors or len(saved_fields) < len(fields):
-            if _contains_class(hints, cls):
+            if declared_type in self._recursive_classes:
                 raise Unsavable(f"{cls.__name__} contains itself: exclusions in such a class are not supported")
             mirror = _define_mirror_class(cls, saved_fields, field_mirrors)
-        self._mirrors_by_class[cls] = mirror
+        self._unfinished_classes.remove(declared_type)
+        self._mirrors_by_class[declared_type] = mirror
         return mirror
 
 
@@ -145,9 +164,15 @@ def fields_of(cls: Any) -> list[_Field]:
     """Describes the fields of a dataclass or a Struct in a common form."""
     no_default: Any = msgspec.NODEFAULT
     if issubclass(cls, msgspec.Struct):
+        # `msgspec.structs.fields` would evaluate all annotations, even those of excluded fields.
+        defaults = (no_default,) * (len(cls.__struct_fields__) - len(cls.__struct_defaults__)) + cls.__struct_defaults__
         return [
-            _Field(field.name, field.encode_name, True, not field.required, field.default, field.default_factory)
-            for field in msgspec.structs.fields(cls)
+            _Field(name, saved_name, True, True, no_default, default.factory)
+            if isinstance(default, _FACTORY)
+            else _Field(name, saved_name, True, default is not no_default, default, no_default)
+            for name, saved_name, default in zip(
+                cls.__struct_fields__, cls.__struct_encode_fields__, defaults, strict=True
+            )
         ]
     fields = []
     for field in dataclasses.fields(cls):
@@ -159,23 +184,6 @@ def fields_of(cls: Any) -> list[_Field]:
         has_default = default is not no_default or factory is not no_default
         fields.append(_Field(field.name, field.name, field.init, has_default, default, factory))
     return fields
-
-
-def _contains_class(hints: dict[str, Any], cls: Any) -> bool:
-    """Returns whether `cls` occurs in the type hints, at any depth."""
-    pending = list(hints.values())
-    visited_ids = set()
-    while pending:
-        hint = pending.pop()
-        if hint is cls:
-            return True
-        if id(hint) in visited_ids:
-            continue
-        visited_ids.add(id(hint))
-        pending += typing.get_args(hint)
-        if has_fields(hint):
-            pending += typing.get_type_hints(hint, include_extras=True).values()
-    return False
 
 
 def _define_mirror_class(cls: Any, saved_fields: list[tuple[_Field, Any]], field_mirrors: dict[str, Mirror]) -> Mirror:

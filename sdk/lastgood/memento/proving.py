@@ -19,6 +19,7 @@ from uuid import UUID
 from msgspec import inspect
 
 from lastgood.memento.comparison import DEPTH_MAX
+from lastgood.memento.declarations import class_of
 
 COLUMN_VALUES_MAX: Final = 4_096  # the number of objects whose children are extracted together
 VALUES_PER_STEP: Final = 16_384  # checking this many between two yields takes less than a millisecond
@@ -102,14 +103,14 @@ def _union_proof(
 def _class_proof(
     node: inspect.StructType | inspect.DataclassType, class_proofs: dict[type, RoundTripProof]
 ) -> RoundTripProof | None:
-    cls = node.cls
-    if cls in class_proofs:
-        return class_proofs[cls]
+    if node.cls in class_proofs:
+        return class_proofs[node.cls]
+    cls = class_of(node.cls)
     if hasattr(cls, "__post_init__"):  # it may modify the decoded values
         return None
     if dataclasses.is_dataclass(cls) and not all(field.init for field in dataclasses.fields(cls)):
         return None
-    class_proofs[cls] = proof = RoundTripProof(cls)
+    class_proofs[node.cls] = proof = RoundTripProof(cls)
     return _add_children(proof, [(_field_extractor(field.name), field.type) for field in node.fields], class_proofs)
 
 

@@ -1,23 +1,18 @@
-"""Analyses the declared type of a codec: checks that it can be saved, computes its fingerprint, and renames fields.
+"""Analyses the declared type of a codec: checks that it can be saved, and renames fields.
 
 A `node` is msgspec's description of a type (`msgspec.inspect`). Schemas identify classes by their fields.
 """
 
 import logging
-import threading
 import typing
 from collections.abc import Iterator, Mapping
-from hashlib import blake2b
 from typing import Any, Final
 
-import msgspec
 from msgspec import inspect
 
+from lastgood.memento.declarations import class_of, field_types, resolve_alias
 from lastgood.memento.defaults import OBJECT_NODES, child_types
-from lastgood.memento.frame import (
-    FINGERPRINT_BYTES,
-    Unsavable,
-)
+from lastgood.memento.frame import Unsavable
 from lastgood.once import is_first_time
 
 _log: Final = logging.getLogger("lastgood.load")
@@ -34,12 +29,7 @@ def describe_type(declared_type: Any, name: str) -> inspect.Type:
         raise Unsavable(f"{name}: {error}: the fields' types must be known where the codec is made") from error
     except TypeError as error:
         path, unsupported_type, field = _find_unsupported_type(declared_type, name)
-        # `threading.Lock` was a function named allocate_lock before Python 3.13.
-        type_name = (
-            "Lock"
-            if unsupported_type is threading.Lock
-            else getattr(unsupported_type, "__qualname__", repr(unsupported_type))
-        )
+        type_name = getattr(unsupported_type, "__qualname__", repr(unsupported_type))
         raise _unserializable_error(path, type_name, field) from error
     for path, node, field in _walk(root, name, "", ()):
         _check_savable(path, node, field)
@@ -48,8 +38,8 @@ def describe_type(declared_type: Any, name: str) -> inspect.Type:
 
 def _find_unsupported_type(declared_type: Any, path: str, field: str = "") -> tuple[str, Any, str]:
     """Returns (path, type, Class.field) of the innermost declared type that msgspec can't describe."""
-    if isinstance(declared_type, type) and hasattr(declared_type, "__annotations__"):
-        hints = typing.get_type_hints(declared_type, include_extras=True)
+    declared_type = resolve_alias(declared_type)
+    if isinstance(class_of(declared_type), type) and (hints := field_types(declared_type)):
         children = [(f"{path}.{name}", child, f"{declared_type.__name__}.{name}") for name, child in hints.items()]
     else:
         children = [(f"{path}[]", child, field) for child in typing.get_args(declared_type)]
@@ -74,7 +64,7 @@ def _check_savable(path: str, node: inspect.Type, field: str) -> None:
     if isinstance(node, inspect.StructType):
         if node.array_like:
             raise Unsavable(f"{path}: {node.cls.__name__} (array_like) {_POSITIONAL_ERROR}", path=path)
-        if node.cls.__struct_config__.omit_defaults:
+        if class_of(node.cls).__struct_config__.omit_defaults:
             # A value that equals the default is left out today, and would later be read as a changed default.
             raise Unsavable(
                 f"{path}: {node.cls.__name__} has omit_defaults: a default that changes would change old values"
@@ -103,47 +93,6 @@ def _walk(
     for step, child in child_types(node):
         enclosing_field = f"{node.cls.__name__}{step}" if isinstance(node, OBJECT_NODES) else field
         yield from _walk(child, path + step, enclosing_field, (*ancestor_ids, id(node)))
-
-
-def fingerprint(root: inspect.Type) -> bytes:
-    """Returns a digest of the field names, types, constraints and required flags. It ignores class names and
-    defaults.
-    """
-    return blake2b(msgspec.json.encode(_canonical_form(root, [])), digest_size=FINGERPRINT_BYTES).digest()
-
-
-def _canonical_form(node: inspect.Type, ancestor_ids: list[int]) -> Any:
-    """Describes a type as JSON data. Its digest is stored in mementos, so the result must never change."""
-    if id(node) in ancestor_ids:
-        return f"up {len(ancestor_ids) - ancestor_ids.index(id(node))}"
-    ancestor_ids.append(id(node))
-    try:
-        type_name = type(node).__name__.removesuffix("Type").lower()
-        if isinstance(node, OBJECT_NODES):
-            # A dataclass, a Struct and a TypedDict with the same fields have the same bytes.
-            fields = sorted(
-                [field.encode_name, _canonical_form(field.type, ancestor_ids), field.required] for field in node.fields
-            )
-            return ["object", fields, repr(getattr(node, "tag", None)), getattr(node, "tag_field", None)]
-        if isinstance(node, inspect.UnionType):
-            return [
-                "union",
-                sorted((_canonical_form(member, ancestor_ids) for member in node.types), key=msgspec.json.encode),
-            ]
-        if isinstance(node, inspect.EnumType):
-            return ["enum", sorted(repr(member.value) for member in node.cls)]
-        if isinstance(node, inspect.LiteralType):
-            return ["literal", sorted(map(repr, node.values))]
-        child_forms = [_canonical_form(member, ancestor_ids) for _, member in child_types(node)]
-        constraints = [
-            [name, repr(value)]
-            for name in node.__struct_fields__
-            if name not in ("item_type", "item_types", "key_type", "value_type")
-            and (value := getattr(node, name)) is not None
-        ]
-        return [type_name, child_forms, constraints]
-    finally:
-        ancestor_ids.pop()
 
 
 def report_two_names(cls: type, used_name: str, ignored_name: str) -> None:

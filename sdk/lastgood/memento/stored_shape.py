@@ -17,6 +17,7 @@ import msgspec
 from msgspec import inspect
 
 from lastgood.memento.anything import GENERIC_DECODERS, unpack_anything
+from lastgood.memento.declarations import class_of
 from lastgood.memento.fixed import rows_as_saved
 from lastgood.memento.frame import Kind, Memento
 from lastgood.memento.mirrors import fields_of, instantiate
@@ -125,12 +126,12 @@ class _StoredShapeDecoder:
         if not isinstance(node, CLASS_NODES):
             return values if fields else AttributeDict(values)
 
-        cls = self._originals_by_mirror.get(node.cls, node.cls)
+        cls = class_of(self._originals_by_mirror.get(node.cls, node.cls))
         declared_names = {field.name for field in node.fields}
         if values.keys() == declared_names:
             non_init_names = [field.name for field in fields_of(cls) if not field.init and field.name in values]
             return instantiate(cls, values, non_init_names)
-        if cls is not node.cls:
+        if cls is not class_of(node.cls):
             # Add the excluded fields, because a migration may pass them on to the new class.
             for field in fields_of(cls):
                 if field.name not in declared_names and field.name not in values:

@@ -5,15 +5,19 @@ that lacks them (`mirrors.py`). A *proof* shows without decoding that a state wo
 """
 
 from collections.abc import Callable, Collection, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from copy import copy
-from typing import TYPE_CHECKING, Any, ClassVar, Final, Protocol
+from functools import cached_property
+from types import NoneType
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Protocol, Union, get_args, get_origin
 
 import msgspec
 
 from lastgood.memento import diagnostics
 from lastgood.memento.comparison import are_identical
+from lastgood.memento.declarations import explain_recursive_alias
 from lastgood.memento.defaults import DefaultsFiller
+from lastgood.memento.fingerprints import fingerprint, possible_fingerprints
 from lastgood.memento.frame import (
     DamagedMemento,
     Incompatible,
@@ -24,7 +28,7 @@ from lastgood.memento.frame import (
 )
 from lastgood.memento.mirrors import MirrorBuilder, has_fields
 from lastgood.memento.proving import RoundTripProof, build_proof, prove_round_trip
-from lastgood.memento.schema import FieldRenamer, describe_type, fingerprint, reject_bytes_fields
+from lastgood.memento.schema import FieldRenamer, describe_type, reject_bytes_fields
 from lastgood.names import ensure_list
 
 if TYPE_CHECKING:
@@ -65,6 +69,7 @@ class VersionedCodec:
         check_name_and_versions(name, version, readable_from)
         check_name_and_versions(name, version, reads_from)
         self.name = name
+        self._alternative_name = name
         self.version = version
         self.reads_from = reads_from
         self.readable_from = readable_from
@@ -79,12 +84,20 @@ class VersionedCodec:
             payload=payload,
         )
 
+    def _has_own_fields(self, memento: Memento) -> bool:
+        """Returns whether the fingerprint shows that a memento has the fields of this codec."""
+        return memento.fingerprint == self._fingerprint
+
+    def _has_other_fields(self, memento: Memento) -> bool:
+        """Returns whether the fingerprint shows that it has other fields. If it shows neither, decoding decides."""
+        return not self._has_own_fields(memento)
+
     def _check_readable(self, memento: Memento) -> None:
         """Raises Incompatible if this schema and version can't read the memento."""
         name = self.name
         version = self.version
         stored_version = memento.version
-        if memento.schema != name or memento.kind != self._kind:
+        if memento.schema not in (name, self._alternative_name) or memento.kind != self._kind:
             raise Incompatible(
                 f"got a memento of {memento.schema!r} ({memento.kind.name.lower()}), but this code reads {name!r} "
                 f"({self._kind.name.lower()})"
@@ -99,7 +112,7 @@ class VersionedCodec:
                 f"{name}: the memento has version {stored_version}, to be read by version {memento.reads_from} "
                 f"or newer; this code has version {version}"
             )
-        if stored_version == version and memento.fingerprint != self._fingerprint:
+        if stored_version == version and self._has_other_fields(memento):
             raise Incompatible(
                 f"{name}: the memento and this code both have version {version}, but their fields differ "
                 f"({memento.fingerprint.hex()[:8]} and {self._fingerprint.hex()[:8]}); increase version= whenever the "
@@ -167,14 +180,22 @@ class _TypedCodec[S](VersionedCodec):
         """
         if has_fields(type(kind)):
             raise ValueError(f"pass the class {type(kind).__name__}, not an instance of it")
-        name = name if name is not None else getattr(kind, "__name__", "").lower()
-        super().__init__(name, version, reads_from, readable_from)
+        default_name = getattr(kind, "__name__", "").lower()
+        super().__init__(default_name if name is None else name, version, reads_from, readable_from)
+        if name is None and get_origin(kind) is Union and len(get_args(kind)) == 2 and NoneType in get_args(kind):
+            # Python 3.14 renamed `Optional`, so release 0.12.0 has stored both names.
+            self.name, self._alternative_name = "optional", "union"
         self.kind: Any = kind
         self._checked = checked
         self._excluded = frozenset(ensure_list(exclude))
         self._mirrors = MirrorBuilder(self._excluded)
-        self._mirror = self._mirrors.mirror_of(kind)
-        self._root = root = describe_type(self._mirror.saved_type, self.name)
+        try:
+            self._mirror = self._mirrors.mirror_of(kind)
+            self._root = root = describe_type(self._mirror.saved_type, self.name)
+        except RecursionError:
+            if problem := explain_recursive_alias(kind):
+                raise Unsavable(f"{self.name}: {problem}") from None
+            raise
         if self._kind is Kind.JSON:
             reject_bytes_fields(root, self.name)
         self._fingerprint = fingerprint(root)
@@ -186,6 +207,22 @@ class _TypedCodec[S](VersionedCodec):
         # With a mirror, loading calls the original class's constructor, whose effects a proof cannot predict.
         if self._kind is Kind.STRUCT and self._mirror.to_mirror is None:
             self._proof = build_proof(root)
+
+    @cached_property
+    def _possible_fingerprints(self) -> set[bytes] | None:
+        """The digests that any release on any Python may have stored for these fields, or None if they are unknown."""
+        digests = possible_fingerprints(self._root)
+        if digests is not None and self._excluded:
+            with suppress(ValueError, Unsavable):  # older releases could not create this codec
+                older_type = MirrorBuilder(self._excluded, resolves_types=False).mirror_of(self.kind).saved_type
+                digests.update(possible_fingerprints(describe_type(older_type, self.name)) or ())
+        return digests
+
+    def _has_own_fields(self, memento: Memento) -> bool:
+        return super()._has_own_fields(memento) or memento.fingerprint in (self._possible_fingerprints or ())
+
+    def _has_other_fields(self, memento: Memento) -> bool:
+        return super()._has_other_fields(memento) and self._possible_fingerprints is not None
 
     def pack(self, state: S) -> Memento:
         """Packs a state. Raises Unsavable with the path of a value that cannot be encoded or would be loaded

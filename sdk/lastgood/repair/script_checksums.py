@@ -4,6 +4,7 @@ import inspect
 import os
 import shlex
 import zlib
+from annotationlib import Format
 from collections.abc import Callable
 from contextlib import suppress
 from tokenize import TokenError
@@ -18,7 +19,8 @@ def function_checksum(function: Callable[..., Any]) -> int:
     try:
         source = inspect.getsource(function)
         variables = inspect.getclosurevars(function)
-        defaults = [parameter.default for parameter in inspect.signature(function).parameters.values()]
+        signature = inspect.signature(function, annotation_format=Format.FORWARDREF)
+        defaults = [parameter.default for parameter in signature.parameters.values()]
     except OSError, TypeError, ValueError, IndexError, SyntaxError, TokenError:  # the file may have been edited
         return UNKNOWN_SCRIPT
     # The order of the global variables can differ between processes.
