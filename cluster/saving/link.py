@@ -10,7 +10,6 @@ from lastgood_server.cluster.transfer.wire import PeerSilent, TransferSocket, di
 
 CONNECT_MS: Final = 2_000
 SILENCE_MS: Final = 5_000  # a member sends WAIT frames ten times per second while it prepares a response
-OLD_RELEASE: Final = RefusedBody("old_release", "it runs a release before 0.9.0")
 
 
 class Refused(Exception):
@@ -82,9 +81,7 @@ class QueryLink:
         )
         hello = frames.TransferHello(context.cluster_id, context.node, transfer="", purpose=context.purpose)
         connection.send(frames.encode_control(FrameKind.HELLO, hello))
-        welcome = frames.decode_control(FrameKind.WELCOME, _receive(connection, FrameKind.WELCOME))
-        if not isinstance(welcome, frames.Welcome) or not welcome.takes_queries:
-            raise Refused(OLD_RELEASE)
+        _receive(connection, FrameKind.WELCOME)
         return connection
 
 

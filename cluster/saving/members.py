@@ -73,9 +73,7 @@ class SourceMembers:
 
     async def report_completion(self) -> bool:
         """Reports the complete save to all members that respond. Returns whether any has recorded it."""
-        # A member of release 0.9.0 does not know the query.
-        members = [member for member, source in self._sources.items() if source.newest_entry is not None]
-        return any(await asyncio.gather(*map(self._report_completion_to, members)))
+        return any(await asyncio.gather(*map(self._report_completion_to, self._sources)))
 
     async def _report_completion_to(self, member: str) -> bool:
         query = ReportCompletion()

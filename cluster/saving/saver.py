@@ -42,7 +42,6 @@ from lastgood_server.cluster.transfer.rate_limit import TokenBucket
 from lastgood_server.cluster.transfer.registry import TransferRegistry
 from lastgood_server.cluster.transfer.settings import TransferContext, TransferSettings
 from lastgood_server.node.checkpoint.verify import VerifyReport
-from lastgood_server.node.log.levels import CLUSTER_RESTORE
 from lastgood_server.node.state.image import FrozenState
 from lastgood_server.node.tables.log_clock import format_wall_time
 
@@ -150,11 +149,6 @@ class Saver:
         )
 
     def _require_supported_level(self, source: Source) -> None:
-        if source.level < CLUSTER_RESTORE:
-            raise SaveFailed(
-                f"the cluster is at feature level {source.level}, but a save needs level {CLUSTER_RESTORE}; "
-                "upgrade all nodes to 0.9.0 or later, and remove the setting level_max"
-            )
         if source.level > self._system.build.level:
             raise SaveFailed(
                 f"the cluster is at feature level {source.level}, but this release supports only level "
@@ -229,7 +223,7 @@ class Saver:
         newest_index, _ = source.newest_entry or (0, 0)
         if newest_index == source.read_index:
             return source.newest_entry == machine.registry.clock.newest_row
-        # The member runs release 0.9.0, or has not applied that entry, so only the index is known.
+        # The member has not applied that entry, so only the index is known.
         is_same_index = machine.applied_index == source.read_index
         return is_same_index and not has_refused_cluster(self._system.disk, self._directory)
 

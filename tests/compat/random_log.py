@@ -12,7 +12,7 @@ from lastgood_server.node.log import commands as ops
 from lastgood_server.node.log.commands import encode_replacements
 from lastgood_server.node.log.levels import LEVEL, THIS_BUILD, Build
 from lastgood_server.node.log.limits import StateLimits
-from lastgood_server.node.rollback.planning import plan_rollback, restores_duplicate_names
+from lastgood_server.node.rollback.planning import BulkRollbackPlan, plan_rollback
 from lastgood_server.node.state.space import SpaceState
 from tests.compat.replay import Replay
 from tests.unit.node.durable import AHEAD_MS, LIMITS, DurableNode
@@ -49,6 +49,13 @@ POLICIES: Final[dict[str, tuple[float, ...]]] = {
     "undo_bytes": (0, 9_000),
     "dirty_pages_min": (1,),
 }
+
+
+def restores_duplicate_names(registry: Any, plan: object) -> bool:
+    """Returns whether the plan restores two spaces with the same name, as it can below level DELETION_HISTORY."""
+    restored_uids = set(plan.restored_uids if isinstance(plan, BulkRollbackPlan) else ())
+    names = [name for _, uid, name in registry.deleted_spaces if uid in restored_uids]
+    return len(set(names)) < len(names)
 
 
 class RandomLog:

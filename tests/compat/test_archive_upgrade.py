@@ -2,7 +2,6 @@
 
 import math
 import os
-import re
 import time
 from datetime import UTC, datetime
 from itertools import product
@@ -13,11 +12,9 @@ import pytest
 
 import lastgood.sync
 from lastgood_server.tools.local import LocalCluster
-from tests.compat.releases import change, downgrades, environ_of, lead, releases_since, today
+from tests.compat.releases import change, downgrades, environ_of, releases_since, today
 from tests.system.contract_client import get_json, send
-from tests.system.histories import SHORT_JOURNAL, Rooms, history_of, outrun_the_journal
-from tests.tiers import slow_except_ends
-from tests.waiting import PATIENT, until
+from tests.waiting import until
 
 RELEASE: Final = "0.5.0"  # the last one that sampled all states
 SIZES: Final = {"small": 1_000, "large": 40_000, "resting-small": 1_000, "resting-large": 40_000}
@@ -136,55 +133,8 @@ def fill(game: Game, old: LocalCluster) -> dict[str, Answers] | None:
     return found if has_later and fewest >= 3 else None
 
 
-@pytest.mark.slow
 @pytest.mark.cluster
-def test_sampled_history_survives_upgrade_and_downgrade(tmp_path: Path) -> None:
-    made = LocalCluster.create(tmp_path / "c", settings=PATIENT, env=environ_of(RELEASE))
-    with made.up() as old, today(old) as new, lastgood.sync.connect(old.endpoints) as store:
-        game, level_max = Game(old, store), f"level_max = {downgrades()[RELEASE][0]}\n"
-        files = {node: old.folder / node / "node.toml" for node in old.ids}
-        lead(old, "n1")
-        of_old = until(lambda: fill(game, old), "0.5.0 has sampled too little", timeout_s=120)
-
-        for node in old.ids:
-            files[node].write_text(level_max + files[node].read_text())
-            change(new, node)
-            check_kept(game, of_old[node], game.read(node, later_s=0))
-            game.play(1)
-        upgraded = len(game.saves["small"])
-        game.play(8)
-        # After a gap, a node knows only up to the last entry before it that a state has lasted.
-        store.space("later", create=True)
-        of_new = {node: game.read(node, later_s=0) for node in old.ids}
-        for node in old.ids:
-            check_kept(game, of_old[node], of_new[node])
-            since = [one for one in game.moments(node) if one.space in BUSY and one.lvc > upgraded]
-            assert [of_new[node].get(one) for one in since] == [one.lvc for one in since], "each change is kept"
-        told = store.cluster()
-        assert 0 < told.archive_changes_s < told.archive_s <= told.archive_minutes_s, "0.5.0 kept no single changes"
-        metrics = send("GET", f"{old.node(until(new.leader)).http}/metrics", None, None, 60).content.decode()
-        gauges = dict(re.findall(r"^lastgood_archive_(\w*)seconds (.+)", metrics, re.M))
-        assert 0 < float(gauges["changes_"]) < float(gauges[""]) <= float(gauges["minutes_"])
-
-        for node in old.ids:
-            change(old, node)
-        game.play(8)
-        of_downgraded = {node: game.archived(game.read(node, later_s=LATER_S)) for node in old.ids}
-
-        old.stop()
-        for path in files.values():
-            path.write_text(path.read_text().replace(level_max, ""))
-        new.start()
-        new.wait_ready(timeout_s=60)
-        game.play(3)
-        for node in old.ids:
-            answers = game.read(node, later_s=0)
-            for before in (of_old, of_new, of_downgraded):
-                check_kept(game, before[node], answers)
-
-
-@pytest.mark.cluster
-@pytest.mark.parametrize("release", slow_except_ends(releases_since("0.6.0")))
+@pytest.mark.parametrize("release", releases_since("0.12.0"))
 def test_every_change_survives_upgrade_and_downgrade(release: str, tmp_path: Path) -> None:
     """Since 0.6.0 the archive keeps every change, so both releases must return each version exactly."""
     settings = {"level_max": downgrades()[release][0]}
@@ -196,39 +146,3 @@ def test_every_change_survives_upgrade_and_downgrade(release: str, tmp_path: Pat
             change(cluster, "n1")
             game.play(3)
             assert game.read("n1", later_s=0) == {moment: moment.lvc for moment in game.moments("n1")}
-
-
-@pytest.mark.slow
-@pytest.mark.cluster
-def test_gap_of_0_6_is_filled_during_a_rolling_upgrade_and_read_after_a_downgrade(tmp_path: Path) -> None:
-    settings = PATIENT | SHORT_JOURNAL | {"level_max": downgrades()["0.6.0"][0]}
-    created = LocalCluster.create(tmp_path / "c", settings=settings, env=environ_of("0.6.0"))
-    with created.up() as old, today(old) as new, lastgood.sync.connect(old.endpoints, timeout_s=60) as store:
-        rooms, third = Rooms(store), old.node("n3")
-        lead(old, "n1")
-        rooms.save(10, 20, 30)
-        assert rooms.missing_on(third) == []
-        old.stop(["n3"])
-        for gold in (100, 500, -1, -1):
-            rooms.save(gold)
-            rooms.moment(pause_s=1.1)
-        outrun_the_journal(store)
-        change(old, "n3")
-        rooms.save(-1, -1, -1)
-        assert rooms.missing_on(third)
-
-        change(new, "n3")
-        until(lambda: get_json(f"{third.http}/v1/spaces/room-5/state?at=lvc:5&path=/gold") == 500)
-        search = {"prefix": "room-", "where": "gold < 0", "dry_run": True}
-        planned = get_json(f"{third.http}/v1/rollbacks", search, "POST")
-        assert not planned["spaces"] and len(planned["without"]) == 3, "members of 0.6.0 cannot fill the gap"
-        change(new, "n2")
-        lead(new, "n2")
-        until(lambda: history_of(third).get("state") == "complete", "n3 does not fill its gap", timeout_s=90)
-        assert rooms.missing_on(third) == []
-
-        for cluster in (old, new):
-            change(cluster, "n3")
-            rooms.save(-1, -1)
-            assert rooms.missing_on(third) == []
-            assert [row["lvc"] for row in get_json(f"{third.http}/v1/rollbacks", search, "POST")["spaces"]] == [5] * 3

@@ -33,7 +33,6 @@ from tests.compat.releases import (
 from tests.compat.stored import compare, opened
 from tests.system.contract_client import Client
 from tests.system.users import wait_until_journals_are_compacted
-from tests.tiers import slow_except
 from tests.waiting import PATIENT, until
 
 COMMAND: Final = (sys.executable, "-P", "-c", "import lastgood_server; lastgood_server.main()")
@@ -48,12 +47,9 @@ with lastgood.sync.connect(sys.argv[1]) as store:
 
 
 @pytest.mark.cluster
-@pytest.mark.parametrize("release", slow_except([LAST], releases_since("0.2.0")))
-def test_rolling_upgrade_preserves_data_and_concurrent_writes(release: str, tmp_path: Path) -> None:
-    """Nodes of 0.1.0 cannot share a cluster with later releases (see CHANGELOG.md)."""
-    client = "0.1.0" if release == "0.2.0" else release
-    released = environ_of(release)
-    with opened(WHEELS[release].parent, tmp_path, env=released) as (stored, old), today(old) as new:
+def test_rolling_upgrade_preserves_data_and_concurrent_writes(tmp_path: Path) -> None:
+    released = environ_of(LAST)
+    with opened(WHEELS[LAST].parent, tmp_path, env=released) as (stored, old), today(old) as new:
         facts = json.loads((stored / "facts.json").read_text())
         endpoints, api = ",".join(old.endpoints), Client({node.id: node.http for node in old.nodes})
 
@@ -67,13 +63,13 @@ def test_rolling_upgrade_preserves_data_and_concurrent_writes(release: str, tmp_
             found = api.good("GET", "/v1/cluster")
             return found["cluster_version"], {node["version"] for node in found["nodes"]}
 
-        until(lambda: cluster()[1] == {release}, "not all nodes have told their release")
+        until(lambda: cluster()[1] == {LAST}, "not all nodes have told their release")
         level = cluster()[0]
-        assert level == LEVELS[release]
+        assert level == LEVELS[LAST]
         command("snapshot", "create", "--prefix", "room-", "--label", "before", env=released)
         command("write", "room-1", "--offset", "0", "-", input="a bad change", env=released)
         program = [sys.executable, "-c", WRITER, endpoints]
-        environ = os.environ | environ_of(client)
+        environ = os.environ | released
         with subprocess.Popen(program, env=environ, stdout=subprocess.PIPE, text=True) as writer:
             try:
                 for node_id in old.ids:
@@ -99,10 +95,9 @@ def test_rolling_upgrade_preserves_data_and_concurrent_writes(release: str, tmp_
 
 @pytest.mark.slow
 @pytest.mark.cluster
-@pytest.mark.parametrize("release", releases_since("0.5.0"))
-def test_snapshot_transfer_works_between_released_and_current_nodes(release: str, tmp_path: Path) -> None:
+def test_snapshot_transfer_works_between_released_and_current_nodes(tmp_path: Path) -> None:
     settings = {"journal_bytes_max": 256 << 10, "checkpoint_bytes": 64 << 10, "checkpoint_interval_ms": 200}
-    made = LocalCluster.create(tmp_path / "c", settings=settings | PATIENT, env=environ_of(release))
+    made = LocalCluster.create(tmp_path / "c", settings=settings | PATIENT, env=environ_of(LAST))
     with made.up() as old, today(old) as new, lastgood.sync.connect(old.endpoints) as store:
         rooms = [store.space(f"room-{number}", create=True) for number in range(4)]
         games = [Game(number, nbytes) for number, nbytes in enumerate([1_000, 20_000, 200_000], 1)]
@@ -129,23 +124,20 @@ def test_snapshot_transfer_works_between_released_and_current_nodes(release: str
 
 
 def test_every_earlier_feature_level_has_a_recorded_release() -> None:
-    assert set(range(2, LEVEL)) <= {LEVELS[release] for release in releases_since("0.2.0")}
+    assert set(range(2, LEVEL)) <= {LEVELS[LAST] for release in releases_since("0.2.0")}
 
 
 def test_manual_names_the_settings_that_a_downgrade_must_remove() -> None:
-    documented_levels = {release: level for release, (level, _) in downgrades().items()}
-    assert documented_levels == {release: LEVELS[release] for release in releases_since("0.3.0")}
-    for release, (_, named) in downgrades().items():
-        known = json.loads((WHEELS[release].parent / "settings.json").read_text())
-        assert named == {field.name for field in fields(NodeConfig)} - set(known), f"see Downgrade in {MANUAL}"
+    known = json.loads((WHEELS[LAST].parent / "settings.json").read_text())
+    new_settings = {field.name for field in fields(NodeConfig)} - set(known)
+    assert downgrades()[LAST] == (LEVELS[LAST], new_settings), f"see Downgrade in {MANUAL}"
 
 
 @pytest.mark.slow
 @pytest.mark.cluster
-@pytest.mark.parametrize("release", releases_since("0.4.0"))  # 0.4.0 has settings to remove
-def test_documented_upgrade_downgrade_and_recovery_preserve_data(release: str, tmp_path: Path) -> None:
-    level, to_remove = downgrades()[release]
-    made = LocalCluster.create(tmp_path / "c", settings=PATIENT, env=environ_of(release))
+def test_documented_upgrade_downgrade_and_recovery_preserve_data(tmp_path: Path) -> None:
+    level, to_remove = downgrades()[LAST]
+    made = LocalCluster.create(tmp_path / "c", settings=PATIENT, env=environ_of(LAST))
     with made.up() as old, today(old) as new:
         written: list[bytes] = []
 
@@ -168,7 +160,7 @@ def test_documented_upgrade_downgrade_and_recovery_preserve_data(release: str, t
                 store.snapshot_many(prefix="room", label=f"after-{len(written)}")
             assert Client({node_id: url}).good("GET", "/v1/spaces/room/data") == b"".join(written)
 
-        goes_on("n1", release)
+        goes_on("n1", LAST)
         for node_id in old.ids:
             edit(node_id, add=f"level_max = {level}\njoin = true\nfounding_wait_ms = 1000\n")
             change(new, node_id)
@@ -177,14 +169,14 @@ def test_documented_upgrade_downgrade_and_recovery_preserve_data(release: str, t
             new.stop([node_id])
             edit(node_id, remove=to_remove)
             change(old, node_id)
-            goes_on(node_id, release)
+            goes_on(node_id, LAST)
 
         old.stop()
         words = [*COMMAND, "recover", old.node("n1").data, "--as", "second", "--yes"]
         said = subprocess.run(words, capture_output=True, text=True, check=True).stderr
         assert (f"level_max = {level}" in said) == (level < LEVEL), said
         edit("n1", add='cluster_id = "second"\n', remove={"cluster_id"})
-        for cluster, version in ((new, RELEASE), (old, release)):
+        for cluster, version in ((new, RELEASE), (old, LAST)):
             change(cluster, "n1")
             goes_on("n1", version)
             cluster.stop(["n1"])

@@ -26,11 +26,11 @@ class SnapshotWrites:
         self._pipeline = pipeline
 
     def create_snapshot(self, args: requests.CreateSnapshot, reply: Reply) -> None:
-        operation = log_operations.take_snapshots_op(args, self._machine.cluster_reader.level)
+        operation = log_operations.take_snapshots_op(args)
         self._pipeline.submit(operation, 0, lambda outcome: self._reply_with_snapshots(outcome, 201, reply))
 
     def create_snapshots(self, args: requests.CreateSnapshots, reply: Reply) -> None:
-        operation = log_operations.take_snapshots_op(args, self._machine.cluster_reader.level)
+        operation = log_operations.take_snapshots_op(args)
 
         def on_outcome(outcome: Outcome) -> None:
             if isinstance(outcome, results.SnapshotsDone) and outcome.spaces and operation.kind != "temporary":

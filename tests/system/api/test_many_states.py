@@ -149,15 +149,6 @@ def test_retry_is_gone_once_its_versions_are_no_longer_retained(started):
     assert api.ask("POST", "/v1/states", request).code == "gone"
 
 
-def test_only_atomic_saves_need_feature_level_7(started):
-    api = Client({"n1": (url := started(settings={"level_max": 6}).endpoints[0])})
-    names, calls = create(api, "p", [{}, {}]), []
-    assert "feature level 7" in api.ask("POST", "/v1/states", trade(api, names, 1)).body["detail"]
-    with lastgood.sync.connect(url) as store, pytest.raises(lastgood.Conflict, match="feature level 7"):
-        store.change(names, calls.append)
-    assert len(calls) == 1 and [row["state"] for row in listed(api)] == [{}, {}]
-
-
 # ---------------------------------------------------------------- batches
 
 

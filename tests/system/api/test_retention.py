@@ -6,8 +6,6 @@ import pytest
 
 import lastgood
 from lastgood.files.hidden_spaces import retained_snapshot
-from lastgood_server.node.log.levels import SNAPSHOT_ORIGINS
-from tests.system.contract_client import Client
 
 pytestmark = pytest.mark.cluster
 
@@ -50,15 +48,3 @@ async def test_counters_say_why_they_are_inactive_and_the_ratio_is_at_most_one(s
     assert (await space.info()).next_snapshot.lvc_delta.applies
     await space.write(0, b"y")
     assert [(snapshot.kind, snapshot.reason) async for snapshot in space.snapshots()] == [("full", "dirty_ratio")]
-
-
-def test_previous_level_takes_ordinary_snapshots_for_reads_and_refuses_full_baselines(started):
-    cluster = started(nodes=1, settings={"level_max": SNAPSHOT_ORIGINS - 1})
-    api = Client({node.id: node.http for node in cluster.nodes})
-    api.good("PUT", "/v1/spaces/room", {})
-    temporary = {"kind": "temporary", "ttl_s": 60}
-    assert api.good("POST", "/v1/spaces/room/snapshots", temporary)["reason"] == "requested"
-    assert api.good("POST", "/v1/snapshots", {"prefix": "room", **temporary})["snapshots"][0]["reason"] == "requested"
-    for method, path in (("PATCH", "/v1/spaces/room"), ("PUT", "/v1/spaces/new")):
-        refused = api.ask(method, path, {"policy": {"baseline": "full"}})
-        assert refused.status == 409 and "policy.baseline needs feature level 9" in refused.body["detail"]

@@ -20,6 +20,7 @@ import pytest
 
 import lastgood
 from lastgood_server.chaos.machines.shim import ShimPage, build_shim
+from lastgood_server.node.log.levels import LEVEL, SERVING_LEVEL
 from lastgood_server.tools import certs
 from lastgood_server.tools.local import LocalCluster, free_ports
 from lastgood_server.tools.probe import fetch_json
@@ -53,7 +54,7 @@ class Watched:
         def launch(
             node_id: str, command: Sequence[str], environ: Mapping[str, str]
         ) -> tuple[Sequence[str], Mapping[str, str]]:
-            level = {"LASTGOOD_LEVEL_MAX": "1"} if node_id in self.old else {}
+            level = {"LASTGOOD_LEVEL_MAX": str(SERVING_LEVEL)} if node_id in self.old else {}
             return command, {**environ, **level, **self.pages[node_id].environment(library, "/nowhere")}
 
         self.cluster = LocalCluster.create(
@@ -155,7 +156,7 @@ def test_alerts_fire_for_each_fault_but_not_during_normal_operation(watched: Wat
                 for number in range(20):
                     room.write(number * 4096, bytes([number]) * 4096)
                 room.snapshot()
-            until(lambda: store.cluster().cluster_version > 1, lambda: "the upgrade did not end", timeout_s=WAIT_S)
+            until(lambda: store.cluster().cluster_version == LEVEL, lambda: "the upgrade did not end", timeout_s=WAIT_S)
             assert watched.fired() == set()
 
             # First, or a backup that ends by the wrong clock would be an hour younger than it is.

@@ -375,12 +375,6 @@ def test_changes_before_a_rollback_or_truncation_are_restored(started, tmp_path)
 
 
 @pytest.mark.slow
-def test_save_needs_feature_level_9(started, tmp_path):
-    cluster = started(settings={"level_max": 8})
-    assert "needs level 9" in User(cluster, tmp_path).run(*save_command(cluster, tmp_path / "save"), code=1)
-
-
-@pytest.mark.slow
 def test_full_disk_fails_the_save_and_the_next_run_has_all_history(started, tmp_path, monkeypatch):
     cluster = started()
     user = User(cluster, tmp_path)

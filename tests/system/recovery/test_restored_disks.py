@@ -14,7 +14,6 @@ import lastgood.sync
 from lastgood_server.node.archive.file import DAMAGED_DIRECTORY
 from lastgood_server.node.archive.worker import CHANGES_FILE, SAMPLES_FILE
 from lastgood_server.tools.local import LocalCluster
-from tests.compat.releases import LEVELS, environ_of, today
 from tests.system.contract_client import Client
 from tests.system.recovering import recover, set_cluster
 from tests.system.users import User, listens, make_leader
@@ -235,30 +234,6 @@ def test_node_with_an_older_disk_still_shares_its_history(started) -> None:
         lambda: client_of(cluster, "n1").ask("GET", f"/v1/spaces/stock/data?at=version:{min(versions)}").status == 200
     )
     assert_versions(cluster, "n1", "stock", versions)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("is_restored", [False, True])
-def test_changes_that_were_archived_during_a_downgrade_are_checked(tmp_path: Path, is_restored: bool) -> None:
-    settings = SETTINGS | {"level_max": LEVELS["0.11.0"]}
-    created = LocalCluster.create(tmp_path / "cluster", nodes=1, settings=settings, env=environ_of("0.11.0"))
-    with created.up() as old, today(old) as new:
-        old.stop()
-        start(new)
-        versions = write_versions(new, "stock", "monday")
-        stop_when_current(new)
-        start(old)
-        copy_disks(old)
-        versions |= write_versions(old, "stock", "tuesday")
-        stop_when_current(old)
-        directory = Path(old.node("n1").data)
-        if is_restored:
-            restore_disk(old, "n1", newer_files=ARCHIVE_FILES)
-        start(new)
-        if is_restored:
-            versions = write_versions(new, "stock", "wednesday")
-        assert_versions(new, "n1", "stock", versions)
-        assert bool(files_set_aside(directory)) == is_restored
 
 
 @pytest.mark.slow

@@ -18,7 +18,6 @@ from lastgood_server.tools.cli.rollbacks import update as update_commands
 from lastgood_server.tools.local import LocalCluster
 from lastgood_server.tools.localfiles import write_atomically
 from lastgood_server.tools.probe import fetch
-from tests.compat.releases import environ_of
 from tests.system.users import User, metric
 from tests.tiers import slow_after
 from tests.waiting import PATIENT, until
@@ -153,21 +152,6 @@ async def test_full_table_of_idempotency_keys_is_reported_and_serves_the_neighbo
         assert any("idempotency_keys.full" in (cluster.folder / node / "node.log").read_text() for node in cluster.ids)
 
     await asyncio.to_thread(check_reports)
-
-
-async def test_listing_updates_of_older_nodes_sends_no_request_that_makes_the_client_switch_nodes(
-    tmp_path, monkeypatch
-) -> None:
-    """After an unsupported request on its stream, a client tries every other endpoint, even a silent one."""
-    with LocalCluster.create(tmp_path / "c", nodes=1, settings=PATIENT, env=environ_of("0.11.0")).up() as old_cluster:
-        async with lastgood.connect(old_cluster.endpoints) as store:
-            await store.put("cart-1", 1)
-            update = await store.updates.open(["cart-1"], label="v2", deadline_s=600)
-            sent_requests = []
-            ask = store.ask
-            monkeypatch.setattr(store, "ask", lambda request: sent_requests.append(request) or ask(request))
-            assert [listed.id for listed in await update_commands.list_open_updates(store)] == [update.id]
-    assert sent_requests and not any(request.shared for request in sent_requests)
 
 
 async def test_backup_lists_the_updates_of_its_run_but_not_all_earlier_ones(cluster, monkeypatch) -> None:

@@ -19,7 +19,16 @@ import lastgood
 from lastgood.connection.endpoints import parse_endpoints
 from lastgood_server.cluster.config import ConfigError
 from lastgood_server.cluster.telemetry.logs import format_error_for_user
-from lastgood_server.node.log.levels import RELEASE, THIS_BUILD, Build, NewerLevel, require_level
+from lastgood_server.node.log.levels import (
+    FIRST_LEVEL,
+    OLD_LEVEL_REMEDIES,
+    RELEASE,
+    SERVING_LEVEL,
+    THIS_BUILD,
+    Build,
+    NewerLevel,
+    require_level,
+)
 from lastgood_server.tools.certs import CertsError
 from lastgood_server.tools.cli.argument_types import Integer
 from lastgood_server.tools.cli.client import (
@@ -144,6 +153,7 @@ def up(
                 secrets_directory=secrets_directory,
                 restored=restored,
             )
+            _refuse_old_level(cluster)
             local_clusters.append(cluster)
         for cluster in local_clusters:
             started_ids[cluster] = cluster.start(chaos=chaos)
@@ -361,6 +371,19 @@ def _open_or_create(
     return cluster
 
 
+def _refuse_old_level(cluster: LocalCluster) -> None:
+    """Fails if nodes of another release are running at a feature level at which a new node could not join them."""
+    urls = [cluster.node(node_id).http for node_id in cluster.running()]
+    views = [view for url in urls if (view := cluster_view(url, trust=cluster.trust()))]
+    level = max((view.get("cluster_version", FIRST_LEVEL) for view in views), default=SERVING_LEVEL)
+    releases = {node.get("version", "") for view in views for node in view["nodes"]}
+    if level < SERVING_LEVEL and releases - {None, RELEASE}:
+        raise Failure(
+            f"the nodes in {cluster.folder} are running at feature level {level}, but {OLD_LEVEL_REMEDIES}. "
+            "To do the latter, run `lastgood down` and then `lastgood up`"
+        )
+
+
 def _upgrade(cluster: LocalCluster, stop_requested: threading.Event, ids_to_stop_on_abort: list[str]) -> None:
     """Restarts the nodes that run a different release than the installed one.
 
@@ -370,9 +393,6 @@ def _upgrade(cluster: LocalCluster, stop_requested: threading.Event, ids_to_stop
     trust = cluster.trust()
     view = next(filter(None, (cluster_view(url, trust=trust) for url in cluster.endpoints)), None)
     if view is None:  # the cluster requires a token that this user cannot read
-        return
-    if "cluster_version" not in view:
-        click.echo("to upgrade nodes of this old release run `lastgood down`, then `lastgood up`", err=True)
         return
     releases = {node["id"]: node["version"] for node in view["nodes"]}
     ids_to_restart = [node_id for node_id in cluster.ids if releases.get(node_id) not in (None, RELEASE)]

@@ -13,15 +13,10 @@ from lastgood_server.cluster.storage.startup_errors import FolderDamaged
 from lastgood_server.cluster.system import real_system
 from lastgood_server.node.archive.file import DAMAGED_DIRECTORY
 from lastgood_server.node.archive.offline import read_newest_changes
-from lastgood_server.node.log.levels import LEVEL
+from lastgood_server.node.log.levels import LEVEL, SERVING_LEVEL
 from lastgood_server.tools.cli.client import Failure, as_usage_error, json_option
 from lastgood_server.tools.cli.inputs import confirm_or_abort
-from lastgood_server.tools.cli.nodes.recover_storage import (
-    RECOVERY_BUILD_MIN,
-    Survivor,
-    inspect_survivor,
-    recover_as_new_cluster,
-)
+from lastgood_server.tools.cli.nodes.recover_storage import Survivor, inspect_survivor, recover_as_new_cluster
 from lastgood_server.tools.cli.output import Output, warn
 from lastgood_server.wal.checks import Corrupt, FailStop
 from lastgood_server.wal.disk import RealDisk
@@ -103,9 +98,10 @@ def _explain_consequences(new_id: str, survivor: Survivor) -> None:
         "are empty, so do not start them before then.",
         err=True,
     )
-    if level < RECOVERY_BUILD_MIN.level:
+    if level < SERVING_LEVEL:
         click.echo(
-            f"The feature level rises to {RECOVERY_BUILD_MIN.level}: remove level_max = {level}, if it is set.",
+            f"The feature level rises from {level} to at least {SERVING_LEVEL}, which cannot be undone. "
+            f"If the settings of {node_id} have a lower level_max, remove it.",
             err=True,
         )
     elif level < LEVEL:  # The node that limited the feature level may be among the lost ones.

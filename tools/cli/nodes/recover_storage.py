@@ -31,13 +31,12 @@ from lastgood_server.node.log.commands import (
     encode_command,
     required_build_of,
 )
-from lastgood_server.node.log.levels import UPDATE_HOLDERS, Build
+from lastgood_server.node.log.levels import OLDEST_MEMBER_BUILD, SERVING_LEVEL
 from lastgood_server.node.log.members import Configuration
 from lastgood_server.wal.journal import RaftJournal
 
 JOURNAL_READ_BYTES: Final = 1 << 20
 LINEAGE_KEY_BYTES: Final = 8
-RECOVERY_BUILD_MIN: Final = Build(UPDATE_HOLDERS, "0.2.0")  # the first feature level that supports recovery
 
 
 @dataclass(frozen=True)
@@ -90,8 +89,8 @@ def _inspect_and_recover(system: System, directory: str, new_id: str | None) -> 
                 new_configuration = Configuration(configuration.number + 1, (own_member,))
                 lineage_key = system.disk.entropy(LINEAGE_KEY_BYTES).hex()
                 operations: list[LogOperation] = []
-                if level < RECOVERY_BUILD_MIN.level:
-                    operations.append(RaiseLevel(RECOVERY_BUILD_MIN))
+                if level < SERVING_LEVEL:
+                    operations.append(RaiseLevel(OLDEST_MEMBER_BUILD))
                 operations += [RefoundOp(new_id, lineage_key), Configure(new_configuration)]
                 _append_in_new_term(journal, operations, system.wall_ms())
         finally:

@@ -95,7 +95,7 @@ def test_keys_in_the_reserve_do_not_fill_the_table() -> None:
 def test_request_that_the_reserve_may_serve_is_not_mistaken_for_a_retry() -> None:
     """A handler skips the planning of a retry, so apply would run a rollback that has no target."""
     rig = full_table(TENANT_SHARES - 1)
-    assert not rig.machine.cluster_reader.has_recorded_outcome(RollbackOp("a", ident=keyed("shop")))
+    assert not rig.machine.cluster_reader.is_decided(keyed("shop").ident)
 
 
 def guard(rig: Rig, author: Author, label: str, names: list[str]) -> int:
