@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from lastgood_server.chaos.scenarios import cloud, machines, nemesis, proxies, transfer
+from lastgood_server.chaos.scenarios import abandoned_writes, cloud, machines, nemesis, proxies, transfer
 from lastgood_server.chaos.scenarios.base import SMALL_SETTINGS, Scenario
 
 __all__ = ["SCENARIOS", "SMALL_SETTINGS", "Scenario"]
@@ -13,6 +13,7 @@ SCENARIOS: Final[dict[str, Scenario]] = {
         *proxies.SCENARIOS,
         *transfer.SCENARIOS,
         *machines.SCENARIOS,
+        abandoned_writes.SCENARIO,
         *nemesis.SCENARIOS,
         cloud.SCENARIO,
     )

@@ -15,6 +15,7 @@ SUMMARIES_BY_SUBJECT: Final[dict[str, dict[str, str]]] = {
         "net-isolate-minority": "Drops all packets between a minority and the rest.",
         "net-one-way-in": "Lets a node send, but not receive.",
         "net-one-way-out": "Lets a node receive, but not send.",
+        "abandoned-writes": "Lets writes fail in a partition, and then heals it.",
         "chain": "Lets each node reach only its neighbours in a line.",
         "ring": "Lets each node see a different majority.",
         "net-flapping": "Disconnects and reconnects a node every 200 ms.",
