@@ -259,6 +259,58 @@ async def test_authentication_error_does_not_reveal_the_secret(
     await s3.close()
 
 
+@pytest.mark.parametrize("body", ["404 page not found", "", "<Error><Message>no route</Message></Error>"])
+async def test_status_404_of_a_proxy_is_not_a_missing_object(body: str) -> None:
+    async def handle(request: web.BaseRequest) -> web.StreamResponse:
+        return web.Response(status=404, text=body)
+
+    async with answering(handle, retry_s=0) as s3:
+        for request in (s3.get("a"), s3.delete("a"), names(s3, "")):
+            with pytest.raises(StorageFailed, match=r"HTTP 404.*any proxy") as raised:
+                await request
+            assert not isinstance(raised.value, ObjectNotFound)
+
+
+@pytest.mark.parametrize("body", ["", "<html><body>Welcome</body></html>"])
+async def test_page_of_another_server_is_not_an_empty_listing(body: str) -> None:
+    async def handle(request: web.BaseRequest) -> web.StreamResponse:
+        return web.Response(text=body)
+
+    async with answering(handle, retry_s=0) as s3:
+        with pytest.raises(StorageFailed, match="not a listing"):
+            await names(s3, "")
+
+
+def test_endpoint_without_a_scheme_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    with pytest.raises(ValueError, match=r"no scheme: use https://127\.0\.0\.1:9,"):
+        S3("s3://bucket", endpoint="127.0.0.1:9")
+    monkeypatch.setenv("AWS_ENDPOINT_URL", "127.0.0.1:9")
+    with pytest.raises(ValueError, match="no scheme"):
+        S3("s3://bucket")
+
+
+async def test_credentials_file_replaces_only_the_credentials_of_the_configuration(
+    server: BucketServer, tmp_path: Path
+) -> None:
+    role = "role_arn = arn:aws:iam::123456789012:role/other\nsource_profile = missing"
+    Path(os.environ["AWS_CONFIG_FILE"]).write_text(f"[default]\nendpoint_url = {server.url}\n{role}\n")
+    file = tmp_path / "keys"
+    file.write_text(f"[default]\naws_access_key_id = {KEY_ID}\naws_secret_access_key = {SECRET}\n")
+    s3 = S3("s3://bucket", credentials_file=str(file))
+    assert s3._client.meta.endpoint_url == server.url  # before any request could go elsewhere
+    await s3.put("a", b"x")
+    assert await s3.get("a") == b"x"
+    await s3.close()
+
+
+async def test_expired_credentials_are_reported(server: BucketServer, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("AWS_CREDENTIAL_EXPIRATION", "2020-01-01T00:00:00Z")
+    s3 = bucket(server)
+    with pytest.raises(StorageFailed, match=r"s3://bucket.*expired"):
+        await s3.get("a")
+    await s3.close()
+
+
 async def test_missing_bucket_is_an_error(server: BucketServer) -> None:
     s3 = S3("s3://other", endpoint=server.url)
     for ask in (s3.get("a"), s3.delete("a"), names(s3, "")):
@@ -279,7 +331,7 @@ def test_instance_credentials_are_used_only_without_explicit_configuration(
     for named in ({"endpoint": "http://127.0.0.1:9"}, {"credentials_file": str(file)}):
         with pytest.raises(ValueError, match="no credentials: set"):
             S3("s3://bucket", **named)
-    monkeypatch.setenv("AWS_ENDPOINT_URL", "127.0.0.1:9")
+    monkeypatch.setenv("AWS_ENDPOINT_URL", "http://127.0.0.1:9")
     with pytest.raises(ValueError, match="no credentials: set"):
         S3("s3://bucket")
     monkeypatch.delenv("AWS_ENDPOINT_URL")
@@ -296,7 +348,7 @@ async def test_credentials_file_overrides_the_environment(
     monkeypatch.setenv("AWS_PROFILE", "b")
     file = tmp_path / "who"
     file.write_text(f"[b]\naws_access_key_id = {KEY_ID}\naws_secret_access_key = {SECRET}\n")
-    s3 = S3("s3://bucket", endpoint=server.url.removeprefix("http://"), credentials_file=str(file))
+    s3 = S3("s3://bucket", endpoint=server.url, credentials_file=str(file))
     await s3.put("a", b"x")
     await s3.close()
     monkeypatch.setenv("AWS_PROFILE", "c")
