@@ -89,6 +89,13 @@ with gevent.spawn(lastgood.sync.connect, url).get() as store:
     assert [request.get() for request in requests] == list(range(50))
     assert asyncio.run(asyncio.sleep(0.01, "done")) == "done"
 """,
+    "first connections are concurrent": """
+def request(number):
+    with lastgood.sync.connect(url) as store:
+        store.put(f"cart-{number}", number)
+
+gevent.joinall([gevent.spawn(request, number) for number in range(10)], raise_error=True)
+""",
     "client outlives a loop of the program": """
 async def main():
     loop = asyncio.get_running_loop()
@@ -145,6 +152,8 @@ with lastgood.sync.connect(url) as store:
     [
         ("no greenlet sees the loop", "first"),
         pytest.param("no greenlet sees the loop", "after the import", marks=pytest.mark.slow),
+        ("first connections are concurrent", "after the import"),
+        pytest.param("first connections are concurrent", "first", marks=pytest.mark.slow),
         pytest.param("client outlives a loop of the program", "first", marks=pytest.mark.slow),
         pytest.param("profiler replaces the tracer", "first", marks=pytest.mark.slow),
         pytest.param("django", "first", marks=[needs("django"), pytest.mark.slow]),
