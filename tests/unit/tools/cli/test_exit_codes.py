@@ -184,3 +184,15 @@ def test_full_or_closed_stdout_causes_no_traceback(
     environ = dict(os.environ, PYTHONPATH=os.pathsep.join([str(ROOT / "src"), str(ROOT)]))
     done = subprocess.run(["sh", "-c", command], capture_output=True, text=True, env=environ, timeout=60, cwd=tmp_path)
     assert (done.returncode, done.stderr) == (code, says)
+
+
+@pytest.mark.parametrize("stderr", ["/dev/full", "&-"])
+def test_full_or_closed_stderr_changes_no_outcome(run: Run, url: str, stderr: str) -> None:
+    def status_of(words: str) -> int:
+        command = f"{shlex.quote(sys.executable)} -m lastgood_server.tools.cli.main {words} --endpoints {url}"
+        return subprocess.run(["sh", "-c", f"{command} 2>{stderr}"], stdout=subprocess.DEVNULL, timeout=60).returncode
+
+    run("put", "session-1", "{}")
+    assert status_of("delete --prefix session-") == 0
+    assert status_of("get session-1") == run("get", "session-1").code != 0
+    assert status_of("get --no-such-option") == 2
