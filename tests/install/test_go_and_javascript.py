@@ -24,7 +24,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(1800)]
 HERE = Path(__file__).parent
 MANUAL = (ROOT / "docs/clients.md").read_text(encoding="utf-8")
 MANUAL_URL = "http://127.0.0.1:7801"
-TYPESCRIPT = "typescript@5.6.3"
+TYPESCRIPT = "typescript@7.1.2"
 
 
 def needs(*programs: str):
