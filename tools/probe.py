@@ -5,13 +5,13 @@ The `trust` arguments hold the CA bundle and the token with which to connect.
 
 import http.client
 import json
-import ssl
 import time
 from collections.abc import Callable, Mapping, Sequence
 from email.message import Message
 from typing import Any, Final, NamedTuple
 from urllib.parse import urlsplit
 
+from lastgood.connection.trust import create_tls_context
 from lastgood_server.tools.local_secrets import Secrets
 
 NO_CLIENT_SECRETS: Final = Secrets()
@@ -40,7 +40,7 @@ def fetch(
     port = parts.port
     connection = http.client.HTTPConnection(host, port or 80, timeout=timeout_s)
     if parts.scheme == "https":
-        context = ssl.create_default_context(cafile=trust.cafile)
+        context = create_tls_context(trust.cafile)
         connection = http.client.HTTPSConnection(host, port or 443, timeout=timeout_s, context=context)
     authorization = {"Authorization": f"Bearer {trust.token}"} if trust.token else {}
     try:

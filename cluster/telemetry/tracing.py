@@ -9,7 +9,6 @@ A thread sends the spans to a collector as OTLP/JSON. The OpenTelemetry library 
 
 import http.client
 import re
-import ssl
 import threading
 import time
 from collections import deque
@@ -19,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import msgspec
 
 from lastgood.api import OPERATIONS
+from lastgood.connection.trust import create_tls_context
 from lastgood_server.cluster.answer import Answer, Reply
 from lastgood_server.cluster.config import collector_address
 from lastgood_server.cluster.telemetry.logs import format_error_for_user, get_log
@@ -213,9 +213,8 @@ class SpanExporter:
         collector = self._collector
         connection = http.client.HTTPConnection(collector.host, collector.port, timeout=EXPORT_TIMEOUT_S)
         if collector.tls:
-            context = ssl.create_default_context()
             connection = http.client.HTTPSConnection(
-                collector.host, collector.port, timeout=EXPORT_TIMEOUT_S, context=context
+                collector.host, collector.port, timeout=EXPORT_TIMEOUT_S, context=create_tls_context()
             )
         try:
             connection.request("POST", collector.path, body, {"Content-Type": "application/json"})
