@@ -1,6 +1,6 @@
 # The image of a lastgood node, with pinned dependencies and a non-root user. Build it with `docker build -t lastgood .`
-# To build offline, first run `make wheels`, and pass --build-arg BASE=<a local image with Python 3.11+ and venv>.
-ARG BASE=python:3.11.15-slim-bookworm
+# To build offline, first run `make wheels`, and pass --build-arg BASE=<a local image with Python 3.14 and venv>.
+ARG BASE=python:3.14.8-slim-trixie
 
 FROM ${BASE} AS build
 WORKDIR /src

@@ -8,7 +8,7 @@ export PINS=${PINS:-required} # A pinned version that is unavailable must fail t
 # COMMAND:PACKAGE for Debian. A test that needs a missing command is skipped, and reports what is missing.
 GATE_TOOLS=(
   make:make git:git curl:curl gcc:build-essential ip:iproute2 nft:nftables mkfs.ext4:e2fsprogs promtool:prometheus
-  kubectl:kubernetes-client go:golang-go node:nodejs npm:npm nginx:nginx-light chromium:chromium
+  kubectl:kubernetes-client go:golang-go nginx:nginx-light chromium:chromium
 )
 
 have() { command -v "$1" >/dev/null 2>&1; }
@@ -22,7 +22,6 @@ install_tools() {
   for tool in "${GATE_TOOLS[@]}" "$@"; do
     have "${tool%:*}" || packages+=("${tool#*:}")
   done
-  dpkg -s python3-venv &>/dev/null || packages+=(python3-venv)
   [ "${#packages[@]}" -gt 0 ] || return 0
   apt-get update -qq || echo "could not update the package lists"
   apt_install "${packages[@]}" || for package in "${packages[@]}"; do
@@ -30,9 +29,17 @@ install_tools() {
   done
 }
 
+# Debian's package is too old, so the machine must provide Node.js.
+require_node() {
+  local major_min=26 version
+  version=$(node --version 2>/dev/null)
+  [[ $version =~ ^v([0-9]+) ]] && ((BASH_REMATCH[1] >= major_min)) && have npm && return
+  echo "the tests need Node.js $major_min or later and npm on the PATH; node is ${version:-not installed}" >&2
+  return 1
+}
+
 # Installs pyright in .venv for the test of the SDK's signatures, which is skipped without it.
 install_pyright() {
-  have npm || { echo "npm is not installed: the test with pyright will be skipped"; return 0; }
   npm install --silent --no-save --no-package-lock --prefix .venv pyright@1.1.414
 }
 

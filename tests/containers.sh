@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Tests docker-compose.yml on a private Docker engine in its own network namespace. It uses no host ports and pulls
-# no images. It needs root and the Debian packages docker.io, docker-compose, iptables and python3-venv.
+# no images. It needs root and the Debian packages docker.io, docker-compose, iptables and libpython3-stdlib.
 #   tests/containers.sh [PYTEST_OPTIONS]
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -28,15 +28,22 @@ trap end EXIT
 for _ in {1..120}; do docker info &>/dev/null && break; sleep 0.5; done
 docker info >/dev/null || { tail "$engine/log"; exit 1; }
 
-# Builds a Python base image from the files of the locally installed packages.
+# Builds a base image from the files of the locally installed packages, with the Python of .venv in /usr/local.
+python_prefix=$(.venv/bin/python -c 'import os, sys; print(os.path.realpath(sys.base_prefix))')
+python=$(.venv/bin/python -c 'import sysconfig; print("python" + sysconfig.get_python_version())')
 packages=$(apt-cache depends --recurse --no-{recommends,suggests,conflicts,breaks,replaces,enhances} \
-  python3-venv ca-certificates libstdc++6 bash dash coreutils findutils grep sed | grep '^[a-z0-9]' | sort -u)
+  libpython3-stdlib ca-certificates libstdc++6 bash dash coreutils findutils grep sed | grep '^[a-z0-9]' | sort -u)
 {
   dpkg -L $(dpkg-query -f '${db:Status-Abbrev}${binary:Package}\n' -W $packages 2>/dev/null | sed -n 's/^ii *//p') |
     sed -nE 's,^/(bin|sbin|lib|lib64)/,/usr/\1/,; \,^/(bin|sbin|lib|lib64|\.)?$,d; \,^/usr/share/(doc|man|locale),d; /^\//p' | sort -u
   ls -d /bin /sbin /lib /lib64
-  find /usr/lib/python3.* -path '*/__pycache__*' # No package lists the bytecode, but health checks are slow without it.
-} | tar -C / --no-recursion --ignore-failed-read -cf - -T - 2>/dev/null | docker import - lastgood-base >/dev/null
+} | tar -C / --no-recursion --ignore-failed-read -cf "$engine/base.tar" -T - 2>/dev/null
+mkdir -p "$engine"/usr/local/{bin,lib}
+ln -s "$python" "$engine/usr/local/bin/python3"
+cp "$python_prefix/bin/$python" "$engine/usr/local/bin"
+find "$python_prefix/lib" -maxdepth 1 -name "*$python*" -exec cp -at "$engine/usr/local/lib" {} +
+tar -C "$engine" --exclude={site-packages,test} -rf "$engine/base.tar" usr/local
+docker import -c 'ENV PATH=/usr/local/bin:/usr/bin LD_LIBRARY_PATH=/usr/local/lib' "$engine/base.tar" lastgood-base >/dev/null
 docker build --quiet --network none --build-arg BASE=lastgood-base -t lastgood:0.13.0 .
 
 .venv/bin/python -m pytest -q tests/system/operations/test_compose.py "$@"

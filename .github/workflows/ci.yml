@@ -19,6 +19,12 @@ jobs:
     timeout-minutes: 60
     steps:
       - uses: actions/checkout@v7
+      - uses: actions/setup-python@v7
+        with:
+          python-version-file: .python-version
+      - uses: actions/setup-node@v7
+        with:
+          node-version: 26
       - run: sudo env "PATH=$PATH" CI=true .ci/run
 
   # The two commands of the README, run by an ordinary user. deploy/install.py explains PINS.
@@ -29,19 +35,20 @@ jobs:
       fail-fast: false
       matrix:
         include:
-          - {python: "3.11", pins: required}
-          - {python: "3.12", pins: required}
-          - {python: "3.13", pins: required}
           - {python: "3.14", pins: required}
-          - {python: "3.15", pins: preferred} # Some pinned versions have no wheel for it.
+          - {python: "3.15", pins: required}
           - {python: "3.14", pins: none}
     env:
       PINS: ${{ matrix.pins }}
+      PYTHON: python${{ matrix.python }}
     steps:
       - uses: actions/checkout@v7
       - uses: actions/setup-python@v7
         with:
           python-version: ${{ matrix.python }}
+      - uses: actions/setup-node@v7
+        with:
+          node-version: 26
       - run: make demo
       - run: make test
 
@@ -62,6 +69,12 @@ jobs:
       url: ${{ steps.deployment.outputs.page_url }}
     steps:
       - uses: actions/checkout@v7
+      - uses: actions/setup-python@v7
+        with:
+          python-version-file: .python-version
+      - uses: actions/setup-node@v7
+        with:
+          node-version: 26
       - id: pages
         uses: actions/configure-pages@v6
       - run: make docs
@@ -102,4 +115,10 @@ jobs:
           - pythons
     steps:
       - uses: actions/checkout@v7
+      - uses: actions/setup-python@v7
+        with:
+          python-version-file: .python-version
+      - uses: actions/setup-node@v7
+        with:
+          node-version: 26
       - run: sudo env "PATH=$PATH" CI=true .ci/full ${{ matrix.part }}

@@ -152,6 +152,15 @@ def test_pin_without_a_wheel_falls_back_to_the_ranges(project, capsys):
 
 
 @pytest.mark.slow
+def test_package_that_may_be_compiled_keeps_its_pin(project, monkeypatch, capsys):
+    monkeypatch.setattr(install, "COMPILED_PACKAGES", ("core",))
+    project.publish_source_that_fails_to_compile()
+    project.publish("core", 2)
+    assert project.install() != 0
+    assert "could not compile it" in capsys.readouterr().err
+
+
+@pytest.mark.slow
 def test_required_pins_never_fall_back(project, monkeypatch, capsys):
     monkeypatch.setenv("PINS", "required")
     project.publish("core", 2)

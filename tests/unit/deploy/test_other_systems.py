@@ -1,7 +1,9 @@
 """Simulates macOS and Windows, where the client works but nodes do not."""
 
+import shutil
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
@@ -32,6 +34,37 @@ def test_platform_check_of_make_suggests_compose():
     require_platform("linux", (3, 14))
     with pytest.raises(SystemExit, match="docker compose up -d"):
         require_platform("darwin", (3, 14))
+
+
+def test_older_python_gets_one_line_that_says_what_to_install():
+    with pytest.raises(
+        SystemExit, match=r"^lastgood needs Python 3.14 or later, but this is 3.13: install python3.14$"
+    ):
+        require_platform("linux", (3, 13))
+
+
+@pytest.mark.skipif(not shutil.which("make"), reason="make is not installed")
+@pytest.mark.parametrize(
+    ("exit_statuses", "expected"),
+    [
+        ({".venv/bin/python": 0, "bin/python3.14": 0}, ".venv/bin/python"),
+        ({".venv/bin/python": 1, "bin/python3.14": 0}, "python3.14"),  # the environment has an older Python
+        ({"bin/python3.14": 127}, "/real/python3"),  # a launcher without an interpreter
+        ({}, "/real/python3"),
+    ],
+)
+def test_make_prefers_the_named_python(tmp_path, exit_statuses, expected):
+    for name in ("Makefile", ".python-version"):
+        shutil.copy(Path(__file__).parents[3] / name, tmp_path)
+    scripts = {name: f"exit {status}" for name, status in exit_statuses.items()}
+    scripts["bin/python3"] = "[ ! -e .python-version ] && echo /real/python3"  # like pyenv without that version
+    for name, script in scripts.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(f"#!/bin/sh\n{script}\n")
+        (tmp_path / name).chmod(0o755)
+    command = [shutil.which("make"), "--eval", "show: ; @echo $(PYTHON);", "show"]
+    result = subprocess.run(command, cwd=tmp_path, env={"PATH": str(tmp_path / "bin")}, capture_output=True, text=True)
+    assert result.stdout.strip() == expected, result.stderr
 
 
 @pytest.mark.parametrize("command", ["demo", "up --detach", "node", "chaos run partition-leader"])
