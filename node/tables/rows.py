@@ -8,7 +8,9 @@ from collections.abc import Callable, Iterable
 from struct import Struct as Layout
 from typing import Any, Final, NamedTuple
 
+NAME_BYTES_MAX: Final = 511  # LMDB's longest key
 _U64: Final = Layout(">Q")
+_COMPACT_MARKER: Final = b"\xff"  # never occurs in UTF-8
 
 
 class NameCodec(NamedTuple):
@@ -18,7 +20,22 @@ class NameCodec(NamedTuple):
     decode: Callable[[bytes], Any]
 
 
+def _encode_short_text(text: str) -> bytes:
+    """Uses UTF-8 if that fits into a key, and otherwise 3 bytes for each code point."""
+    encoded = text.encode()
+    if len(encoded) <= NAME_BYTES_MAX:
+        return encoded
+    return _COMPACT_MARKER + b"".join(ord(character).to_bytes(3) for character in text)
+
+
+def _decode_short_text(encoded: bytes) -> str:
+    if not encoded.startswith(_COMPACT_MARKER):
+        return encoded.decode()
+    return "".join(chr(int.from_bytes(encoded[start : start + 3])) for start in range(1, len(encoded), 3))
+
+
 TEXT: Final = NameCodec(str.encode, bytes.decode)
+SHORT_TEXT: Final = NameCodec(_encode_short_text, _decode_short_text)  # up to 128 arbitrary characters
 NUMBER: Final = NameCodec(_U64.pack, int.from_bytes)
 BYTES: Final = NameCodec(bytes, bytes)
 
