@@ -24,10 +24,10 @@ from lastgood_server.node.log.commands import (
     Tick,
     Tx,
 )
-from lastgood_server.node.log.levels import TENANT_SHARES
+from lastgood_server.node.log.levels import SPACES_AFTER_OLD_UPDATES, TENANT_SHARES
 from lastgood_server.node.log.limits import HOUR_MS, StateLimits
 from lastgood_server.node.log.results import Refusal, Replayed, RollbackDone, SessionDone, SpacesRolledBack, TxDone
-from lastgood_server.node.rollback.resolve import BulkTarget, resolve
+from lastgood_server.node.rollback.resolve import BulkTarget, NoTargetReason, resolve
 from lastgood_server.node.snapshots.labels import find_update_snapshot
 from tests.unit.node.durable import DurableNode
 from tests.unit.node.rig import Rig
@@ -276,8 +276,30 @@ def rollback_plan(rig: Rig, label: str, prefix: str | None) -> dict | None:
     return {name: getattr(target, "id", target) for name, target in targets.items()}
 
 
+@pytest.mark.parametrize("level", [TENANT_SHARES - 1, TENANT_SHARES, SPACES_AFTER_OLD_UPDATES])
+def test_old_update_of_a_prefix_does_not_concern_newer_spaces(level: int) -> None:
+    rig = Rig(limits=StateLimits(updates_kept_max=8, update_spaces_max=1), level=level)
+
+    def guard(label: str, author: Author, **scope) -> None:
+        rig.now_ms += 100
+        rig.one(ConfirmUpdateOp(rig.one(OpenUpdateOp(label, 600_000, ident=Authored(author), **scope)).id))
+
+    rig.apply(CreateSpaceOp("cart"), CreateSpaceOp("room-1"), CreateSpaceOp("room-2"))
+    guard("migrate", GAME, prefix="room-")
+    rig.apply(DeleteSpaceOp("room-1"), DeleteSpaceOp("room-2"))
+    for _ in range(20):
+        guard("restock", SHOP, spaces=["cart"])
+    rig.now_ms += 100
+    # With a time to live, the absence of an update's snapshot proves nothing.
+    rig.apply(*(CreateSpaceOp(name, policy={"ttl_s": 3_600}) for name in ("room-3", "room-4")))
+    guard("migrate", GAME, spaces=["room-3"])
+    expected = None if level == TENANT_SHARES else {"room-3": 1, "room-4": NoTargetReason.NOT_COVERED}
+    assert rollback_plan(rig, "migrate", "room-") == expected
+
+
+@pytest.mark.parametrize("policy", [{"labelled": 500}, {"labelled": 500, "ttl_s": 3_600}], ids=["kept", "expiring"])
 @pytest.mark.parametrize("seed", range(6))
-def test_label_that_the_older_level_resolves_has_the_same_targets(seed: int) -> None:
+def test_label_that_the_older_level_resolves_has_the_same_targets(seed: int, policy: dict[str, int]) -> None:
     rng = random.Random(seed)
     limits = StateLimits(updates_kept_max=8, update_spaces_max=rng.choice([2, 1_024]))
     rig, older = Rig(limits=limits), Rig(limits=limits, level=TENANT_SHARES - 1)
@@ -289,7 +311,7 @@ def test_label_that_the_older_level_resolves_has_the_same_targets(seed: int) -> 
 
     names = ["cart-1", "cart-2", "room-1", "room-2", "room-3", "room-4"]
     for name in names:
-        apply(CreateSpaceOp(name, policy={"labelled": 500}))
+        apply(CreateSpaceOp(name, policy=policy))
     open_ids, resolved_count = [], 0
     for step in range(150):
         rig.now_ms += 100
@@ -297,7 +319,7 @@ def test_label_that_the_older_level_resolves_has_the_same_targets(seed: int) -> 
             old_name = rng.choice(names)
             if not isinstance(apply(DeleteSpaceOp(old_name)), Refusal):
                 names[names.index(old_name)] = new_name = f"{old_name[:5]}{step}"
-                apply(CreateSpaceOp(new_name, policy={"labelled": 500}))
+                apply(CreateSpaceOp(new_name, policy=policy))
         scope = {"prefix": rng.choice(["room-", "cart-"])} if rng.random() < 0.2 else {"spaces": rng.sample(names, 2)}
         (author,) = rng.choices([GAME, SHOP, OPS], [12, 2, 1])
         update = apply(OpenUpdateOp(rng.choice(["v1", "v1", "v2"]), 600_000, ident=Authored(author), **scope))
