@@ -196,13 +196,24 @@ def test_undecodable_operation_is_not_proposed() -> None:
     assert consensus.proposed == []
 
 
+@pytest.mark.parametrize(
+    ("fields", "code"),
+    [
+        ({"pages": {page << 40: 1 << 40 for page in range(150_000)}}, "too_large"),
+        ({"tx_id": "caf\udce9"}, "bad_request"),
+        ({"size": 1 << 64}, "bad_request"),
+        ({"tx_id": object()}, "internal"),
+    ],
+    ids=["oversized", "invalid text", "huge number", "wrong type"],
+)
 @pytest.mark.parametrize("culprit", [0, 1, 2])
-def test_oversized_operation_is_refused_without_the_rest_of_its_batch(culprit: int) -> None:
+def test_unencodable_operation_is_refused_without_the_rest_of_its_batch(
+    culprit: int, fields: dict[str, Any], code: str
+) -> None:
     pipeline, consensus, _, ticks = make()
     replies: list[Any] = [None] * 3
-    pages = {page << 40: 1 << 40 for page in range(150_000)}
     for place in range(3):
-        tx = Tx(f"s{place}", [(0, memoryview(b"x"))], pages=pages if place == culprit else None)
+        tx = Tx(f"s{place}", [(0, memoryview(b"x"))], **(fields if place == culprit else {}))
         pipeline.submit(tx, 1, lambda outcome, place=place: replies.__setitem__(place, outcome))  # type: ignore[misc]
     ticks.run()
     named = [operation.space for raw, _ in consensus.proposed for operation in decode_command(raw).operations]  # type: ignore[union-attr]
@@ -210,7 +221,7 @@ def test_oversized_operation_is_refused_without_the_rest_of_its_batch(culprit: i
     for raw, done in list(consensus.proposed):
         done(EntryCommitted(9, [NoResult() for _ in decode_command(raw).operations]))
     assert [getattr(reply, "code", reply) for reply in replies] == [
-        "too_large" if place == culprit else NoResult() for place in range(3)
+        code if place == culprit else NoResult() for place in range(3)
     ]
     assert pipeline.batcher.in_flight == 0
 
