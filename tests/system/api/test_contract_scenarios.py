@@ -242,8 +242,8 @@ def test_event_stream_resumes_on_any_node(api, contract_cluster, room):
         found = []
         while len(found) < count:
             line = answer.readline().decode()
-            if line.startswith("id: "):
-                found.append((line[4:-1], json.loads(answer.readline().decode().removeprefix("data: "))))
+            if line.startswith("id: ") and (following := answer.readline().decode()).startswith("data: "):
+                found.append((line[4:-1], json.loads(following.removeprefix("data: "))))
         connection.close()
         return found
 
