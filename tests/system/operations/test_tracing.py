@@ -99,7 +99,8 @@ def test_only_server_failures_mark_a_span_as_an_error(cluster: LocalCluster, col
     cluster.stop([node.id for node in cluster.nodes[1:]])
     for trace_id, path in (("a" * 32, "v1/spaces"), ("b" * 32, "v1/spaces/none?consistency=stale")):
         asked = Request(f"{first.http}/{path}", headers={"traceparent": f"00-{trace_id}-{'c' * 16}-01"})
-        with pytest.raises(HTTPError):
+        with pytest.raises(HTTPError) as raised:
             urlopen(asked, timeout=30)
+        raised.value.close()
     cluster.stop()
     assert {span["traceId"]: span["status"] for _, span in collector.spans} == {"a" * 32: {"code": 2}, "b" * 32: {}}

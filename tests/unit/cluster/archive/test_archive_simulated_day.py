@@ -268,6 +268,7 @@ async def play(folder: Path, day: Day, seed: int = 24) -> None:
         if hour == 13:
             service.nodes[2].archivist.stop()
             service.nodes[2] = Node(service, "n4", folder)
+    shop.sql.close()
     for node in service.nodes:  # these members cannot fill gaps, so each moment is fetched when it is read
         await give_up_gaps(node.archivist, service.wall_ms)
     kept, refused = Counter[str](), []
