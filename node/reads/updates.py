@@ -101,7 +101,7 @@ class UpdateReader(Reader):
         bulk_seqs = registry.bulk.snapshot_seqs_for_update(update_id)
         snapshotted_uids = chain.from_iterable(registry.bulk.taken[seq] for seq in bulk_seqs)
         parts = []
-        for uid in islice(snapshotted_uids, start, start + limit):
+        for uid in islice(islice(snapshotted_uids, start, None), limit):
             space = registry.metadata_of(uid)
             if space is None:
                 continue

@@ -39,6 +39,21 @@ def test_unwritten_bytes_are_zero_and_a_new_space_is_empty(api, room):
     assert api.good("GET", f"/v1/spaces/{room}-e/data") == bytes(10_000)
 
 
+@pytest.mark.parametrize("version", [2**63 - 2, 2**63 - 1, 10**19 - 1])
+def test_huge_version_is_refused(api, contract_cluster, room, version):
+    expected_status = 410 if version == 2**63 - 2 else 400
+    for node in contract_cluster.ids:
+        for query in (f"data?at=version:{version}", f"moment?at=version:{version}", f"data?at_lvc={version}"):
+            assert api.ask("GET", f"/v1/spaces/{room}/{query}", node=node).status == expected_status
+        rollback = api.ask("POST", f"/v1/spaces/{room}/rollback", {"to": f"version:{version}"}, node=node)
+        assert rollback.status == expected_status
+
+
+def test_huge_offset_is_refused(api):
+    assert api.good("GET", f"/v1/deleted?from={2**62}") == []
+    assert api.ask("GET", f"/v1/deleted?from={2**63 - 1}").status == 400
+
+
 def test_entity_tags_identify_versions_and_snapshots(api, room):
     live = api.ask("GET", f"/v1/spaces/{room}/data").headers["etag"]
     uid, epoch, lvc = live.strip('"').split("-")

@@ -81,6 +81,7 @@ REFUSED: Final = {
     "select 1; select 2": "more than one statement",
     "selec 1": "syntax error",
     "select ?": "bindings",
+    "select '\0'": "NUL character",
 }
 
 
@@ -104,6 +105,13 @@ async def test_statements_other_than_reads_are_rejected(ask: Ask) -> None:
             await ask(query)
         assert raised.value.code == "bad_request"
     assert (await ask("select count(*) from items"))["rows"] == [[20000]]
+
+
+@pytest.mark.parametrize("query", ["select :price", "select :name; select :price", "; select :price"])
+async def test_missing_named_parameter_is_rejected(ask: Ask, query: str) -> None:
+    with pytest.raises(SandboxTaskError, match=r"no value for the parameter 'price'|more than one statement") as raised:
+        await ask(query, {"name": "sword"})
+    assert raised.value.code == "bad_request"
 
 
 async def test_invalid_database_is_rejected(ask: Ask, content: bytes) -> None:
