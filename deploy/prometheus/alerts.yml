@@ -40,6 +40,16 @@ groups:
             first. Add memory or delete snapshots. See docs/limits.md#memory
 
       # ---------------------------------------------------------------- the cluster
+      # Without targets, as when service discovery finds no pods, none of the other alerts can fire.
+      - alert: LastgoodNoTargets
+        expr: absent(up{job=~"lastgood.*"})
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "Prometheus has no lastgood nodes to scrape"
+          description: >-
+            Check that the nodes exist, that service discovery finds them, and that the name of their job begins with
+            `lastgood`. See docs/monitoring.md#prometheus-and-grafana
       - alert: LastgoodNodeNotReady
         expr: up{job=~"lastgood.*"} == 0 or lastgood_ready == 0
         for: 5m

@@ -50,6 +50,7 @@ HEALTHY = {
 INCOMPLETE, RECEIVED = "lastgood_history_incomplete", "lastgood_history_received_bytes_total"
 NODES = ("n1", "n2", "n3")
 GONE = dict.fromkeys(HEALTHY, "1+0x9 stale") | {"up": "1+0x9 0+0xN"}
+UNDISCOVERED = dict.fromkeys(HEALTHY, "1+0x9 stale")
 CHANGES, SECONDS, MINUTES = KEPT = [f"lastgood_archive_{what}seconds" for what in ("changes_", "", "minutes_")]
 
 
@@ -78,6 +79,8 @@ CASES = {
     "minority cut off": ({"n2": {"lastgood_has_leader": OFF}}, 16, ""),
     "majority lost": ({"n1": GONE, "n2": GONE, "n3": {"lastgood_has_leader": OFF}}, 16, "NoLeader NodeNotReady"),
     "all down": (dict.fromkeys(NODES, GONE), 16, "NoLeader NodeNotReady"),
+    "no targets": (dict.fromkeys(NODES, UNDISCOVERED), 16, "NoTargets"),
+    "no targets for a moment": (dict.fromkeys(NODES, UNDISCOVERED), 13, ""),
     "one voter of three lost": ({"n1": {"lastgood_raft_voters_reachable": "2+0xN"}}, 16, "QuorumAtRisk"),
     "one voter of five lost": (
         {"n1": {"lastgood_raft_voters": "5+0xN", "lastgood_raft_voters_reachable": "4+0xN"}},
