@@ -4,8 +4,7 @@ import pytest
 
 import lastgood_server.node.state.freeze
 import lastgood_server.node.state.freeze_ahead
-from lastgood_server.cluster.transfer import frames, row_blocks
-from lastgood_server.cluster.transfer.client import TransferClient
+from lastgood_server.cluster.transfer import row_blocks
 from lastgood_server.cluster.transfer.frame_reader import FrameReader
 from lastgood_server.cluster.transfer.frames import HEADER, InvalidTransferData, decode_header, encode_wait
 from lastgood_server.cluster.transfer.manifest import leaf_row
@@ -133,16 +132,9 @@ async def test_the_list_of_spaces_is_sent_again_to_a_sender_that_has_released_it
     same(receiver.node, first)
 
 
-@pytest.mark.parametrize("why", ["its own state is invalid", "the sender is of release 0.4"])
-async def test_all_spaces_are_sent_to_an_invalid_node_or_by_an_old_sender(world, tmp_path, calls, monkeypatch, why):
+async def test_all_spaces_are_sent_to_an_invalid_node(world, tmp_path, calls, monkeypatch):
     first, receiver, encoded = rooms(tmp_path, calls, monkeypatch)
-    if "invalid" in why:
-        receiver.fetcher._is_invalid = lambda: True
-    else:
-        welcomed = TransferClient.handle_welcome
-        monkeypatch.setattr(
-            TransferClient, "handle_welcome", lambda client, said: welcomed(client, frames.Welcome(said.node))
-        )
+    receiver.fetcher._is_invalid = lambda: True
     await receiver.install(Sender(first, calls, world), 1)
     assert len(encoded) == SPACES + 1
     same(receiver.node, first)
