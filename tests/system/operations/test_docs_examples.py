@@ -333,7 +333,6 @@ def test_guides_use_no_older_spellings() -> None:
         r"|changed_by|rollback_dry_run|lvc:[1-9N]|(?<!\"to\":)[ =\"`]@(?!before-rollback-)\w"  # output is exempt
     )
     guides = [ROOT / "README.md", *(ROOT / "docs").glob("*.md"), *(ROOT / "examples").glob("*/README.md")]
-    guides.remove(ROOT / "docs/older-releases.md")  # the page that lists these spellings
     texts = {str(page.relative_to(ROOT)): page.read_text(encoding="utf-8") for page in guides}
     matches = {name: older_spelling.findall(text) for name, text in texts.items() if "Generated from" not in text}
     assert not {name: spellings for name, spellings in matches.items() if spellings}
