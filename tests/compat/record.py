@@ -3,12 +3,15 @@
 | File | Content |
 | --- | --- |
 | `*.whl` | the client and the server |
-| `level.txt` | the feature level, whose formats are frozen from now on |
+| `release.txt`, `level.txt` | the version, and the feature level, whose formats are frozen from now on |
 | `data.tar.xz` | a stopped three-node cluster (`@DATA@` stands for its path), a cluster save, a sent snapshot, |
 | | a backup repository, and `facts.json`, which describes their content |
+| `killed.tar.xz`, `files.tar.xz`, `effects.msgpack.xz` | see record_killed.py, record_files.py, record_effects.py |
 | `program.py` | a copy of `next_program.py` |
 | `clients/` | the Go and JavaScript clients |
 | `surface.json`, `openapi.json`, `metrics.txt`, `settings.json` | the public interface |
+
+Only the latest release needs its wheel, program, clients and interface, so those of the previous one are deleted.
 """
 
 import asyncio
@@ -27,13 +30,17 @@ from lastgood_server.tools.local import LocalCluster
 from tests import tars
 from tests.compat import surface
 from tests.compat.record_data import fill, run_command
-from tests.compat.releases import WHEELS
-from tests.compat.stored import make_portable
+from tests.compat.record_effects import record_effects
+from tests.compat.record_files import record_files
+from tests.compat.record_killed import record_killed
+from tests.compat.releases import LAST, RECORDS
+from tests.compat.stored import make_portable, pack
 from tests.system.contract_client import get
 
 COMPAT: Final = Path(__file__).parent
 ROOT: Final = COMPAT.parents[1]
-RECORD_BYTES_MAX: Final = 6_000_000  # Every clone contains every record.
+RECORD_BYTES_MAX: Final = 7_000_000  # Every clone contains every record.
+INTERFACE_FILES: Final = ("*.whl", "*.json", "metrics.txt", "program.py", "clients/*")
 
 
 def git(*words: str) -> str:
@@ -49,6 +56,7 @@ def build_wheel(record: Path, scratch: Path) -> None:
 
 
 def record_source(record: Path) -> None:
+    (record / "release.txt").write_text(f"{RELEASE}\n")
     (record / "level.txt").write_text(f"{LEVEL}\n")
     (record / "surface.json").write_text(json.dumps({"sdk": surface.sdk(), "cli": surface.commands()}, indent=0))
     (record / "settings.json").write_text(json.dumps([setting.name for setting in fields(NodeConfig)], indent=0))
@@ -76,16 +84,9 @@ def record_cluster(record: Path, scratch: Path) -> None:
     pack(record / "data.tar.xz", scratch, ["data", "save", "room-1.lgs", "backups", "facts.json"])
 
 
-def pack(archive: Path, directory: Path, names: list[str]) -> None:
-    """Omits preallocated zeros. Without them, the similar files of the three nodes fit into the window of xz."""
-    dig_holes = ["-type", "f", "-size", "+1M", "-exec", "fallocate", "--dig-holes", "{}", ";"]
-    subprocess.run(["find", *names, *dig_holes], cwd=directory, check=True)
-    subprocess.run(["tar", "--sparse", "-I", "xz -9 -T1", "-cf", archive, *names], cwd=directory, check=True)
-
-
 def main() -> None:
-    if RELEASE in WHEELS:
-        sys.exit(f"release {RELEASE} is already recorded in {WHEELS[RELEASE].parent}; raise the version first")
+    if RELEASE in RECORDS:
+        sys.exit(f"release {RELEASE} is already recorded in {RECORDS[RELEASE]}; raise the version first")
     if changes := git("status", "--short"):
         sys.exit(f"a record must match its commit; commit or remove these changes first:\n{changes}")
     destination = COMPAT / git("rev-parse", "--short=8", "HEAD")
@@ -96,10 +97,16 @@ def main() -> None:
         build_wheel(record, scratch)
         record_source(record)
         record_cluster(record, scratch)
+        record_killed(record, scratch / "killed")
+        record_files(record, scratch / "files")
+        record_effects(record)
         size_bytes = sum(path.stat().st_size for path in record.rglob("*") if path.is_file())
         if size_bytes > RECORD_BYTES_MAX:
             sys.exit(f"the record has {size_bytes:,} bytes, but the limit is {RECORD_BYTES_MAX:,}; nothing was written")
         shutil.copytree(record, destination)
+    for pattern in INTERFACE_FILES:
+        for path in RECORDS[LAST].glob(pattern):
+            path.unlink()
     print(f"recorded release {RELEASE} at feature level {LEVEL} in {destination.relative_to(ROOT)}")
     print(f"size: {size_bytes / 1e6:.1f} MB")
 

@@ -1,6 +1,5 @@
-"""Locates the wheels of releases, and switches nodes from one release to another."""
+"""Locates the records of releases and the wheel of the latest, and switches nodes from one release to another."""
 
-import re
 import shutil
 import tempfile
 import zipfile
@@ -14,11 +13,11 @@ from tests.system.contract_client import get
 from tests.waiting import until
 
 WHEELS: Final = {path.name.split("-")[1]: path for path in Path(__file__).parent.glob("*/*.whl")}
-VERSIONS: Final = sorted(WHEELS, key=lambda release: tuple(map(int, release.split("."))))
+RECORDS: Final = {path.read_text().strip(): path.parent for path in Path(__file__).parent.glob("*/release.txt")}
+VERSIONS: Final = sorted(RECORDS, key=lambda release: tuple(map(int, release.split("."))))
 LAST: Final = VERSIONS[-1]
 # The feature level of each release. The current build has the level of the latest release until it needs a new one.
-LEVELS: Final = {release: int(WHEELS[release].with_name("level.txt").read_text()) for release in VERSIONS}
-MANUAL: Final = Path(__file__).parents[2] / "docs" / "older-releases.md"
+LEVELS: Final = {release: int((RECORDS[release] / "level.txt").read_text()) for release in VERSIONS}
 UNPACKED: Final = Path(__file__).parents[2] / ".pytest_cache" / "releases"
 
 
@@ -69,9 +68,3 @@ def lead(cluster: LocalCluster, node_id: str) -> None:
     """Makes the node the leader. That is refused until the present one has heard that it has caught up."""
     url = f"{cluster.node(node_id).http}/v1/cluster/leader"
     until(lambda: get(url, {"id": node_id})[0] == 200, f"{node_id} does not take over")
-
-
-def downgrades() -> dict[str, tuple[int, set[str]]]:
-    """The manual's table: release -> its feature level, and the settings to remove."""
-    rows = re.findall(r"^\| (\d+\.\d+\.\d+) \| (\d+) \|(.*)\|$", MANUAL.read_text(), re.M)
-    return {release: (int(level), set(re.findall(r"`(\w+)`", names))) for release, level, names in rows}

@@ -1,4 +1,4 @@
-"""Applies logs and reports the effects of each entry. It runs with the current code and with releases since 0.3.0:
+"""Applies logs and reports the effects of each entry. It runs with the current code and with the latest release:
 
 python -m tests.compat.replay < logs > effects
 """
@@ -8,9 +8,6 @@ from typing import Any
 
 import msgspec
 
-import tests.compat.former_names  # noqa: F401  (before the imports that need it)
-
-# isort: split
 from lastgood_server.node.log.levels import LEVEL
 from lastgood_server.node.state.audit import Auditor
 from tests.unit.node.rig import Rig

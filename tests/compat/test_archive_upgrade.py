@@ -1,10 +1,9 @@
-"""An archive written by released nodes stays readable after an upgrade, a downgrade, and another upgrade."""
+"""The archives of releases stay readable after an upgrade, and that of the latest release also after a downgrade."""
 
+import hashlib
 import math
 import os
-import time
 from datetime import UTC, datetime
-from itertools import product
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -12,137 +11,92 @@ import pytest
 
 import lastgood.sync
 from lastgood_server.tools.local import LocalCluster
-from tests.compat.releases import change, downgrades, environ_of, releases_since, today
-from tests.system.contract_client import get_json, send
+from tests.compat.releases import LAST, LEVELS, RECORDS, change, environ_of, today
+from tests.compat.stored import node_command_at, read_facts, unpacked
+from tests.system.contract_client import get, get_json, send
+from tests.system.histories import history_of
 from tests.waiting import until
 
-RELEASE: Final = "0.5.0"  # the last one that sampled all states
-SIZES: Final = {"small": 1_000, "large": 40_000, "resting-small": 1_000, "resting-large": 40_000}
-BUSY: Final = ("small", "large")  # the others are saved only before the first upgrade
-EARLIER_S: Final = 2.0  # a time may mean a sample that had ended so long before
-LATER_S: Final = 1.0  # and in 0.5.0 one that began so much later
+pytestmark = pytest.mark.cluster
+EARLIER_S: Final = 2.0  # a time may resolve to a sample that ended this long before
 
 
 class Save(NamedTuple):
     """A version. It was made between the two times, and was still current at `current_s`."""
 
-    content: bytes
+    sha256: str
     sent_s: float
     answered_s: float
     current_s: float
 
 
-class Moment(NamedTuple):
-    """A version that a node is asked for, by its number or by a time at which it was current."""
-
-    node: str
-    space: str
-    lvc: int
-    by_time: bool
-
-
-Answers = dict[Moment, int]  # the version that came back; refused moments are left out
-
-
-class Game:
-    """Saves states, and reads them back from each node's own archive."""
-
-    def __init__(self, cluster: LocalCluster, store: lastgood.sync.Store) -> None:
-        self._urls = {node.id: node.http for node in cluster.nodes}
-        self._spaces = {name: store.space(name, create=True) for name in SIZES}
-        self.saves: dict[str, dict[int, Save]] = {name: {} for name in SIZES}
-        for name in SIZES:
-            get_json(f"{self._urls['n1']}/v1/spaces/{name}", {"policy": {"undo_bytes": 1}}, "PATCH")
-
-    def play(self, rounds: int, names: tuple[str, ...] = BUSY) -> None:
-        for _ in range(rounds):
-            for name in names:
-                before = self.saves[name].get(len(self.saves[name]))
-                piece, sent_s = os.urandom(64 if before else SIZES[name]), time.time()
-                lvc = self._spaces[name].write(0, piece).lvc
-                content, answered_s = piece + (before.content[64:] if before else b""), time.time()
-                self.saves[name][lvc] = Save(content, sent_s, answered_s, answered_s + 0.05)
-            time.sleep(0.25)
-
-    def _get(self, node: str, space: str, at: str) -> bytes | None:
-        reply = send("GET", f"{self._urls[node]}/v1/spaces/{space}/data?consistency=stale&at={at}", None, None, 60)
-        assert reply.status == 200 or reply.code == "outside_window", (node, space, at, reply)
-        return reply.content if reply.status == 200 else None
-
-    def moments(self, node: str) -> list[Moment]:
-        return [
-            Moment(node, name, lvc, by_time) for name in SIZES for lvc in self.saves[name] for by_time in (False, True)
-        ]
-
-    def read(self, node: str, *, later_s: float) -> Answers:
-        """Asks a node for all moments, and checks each answer. `later_s`: how much too late a state may be."""
-        for name, saves in self.saves.items():
-            last = saves[len(saves)].content
-            until(lambda name=name, last=last: self._get(node, name, "live") == last, f"{node} lacks the last save")
-        answers: Answers = {}
-        for moment in self.moments(node):
-            saves = self.saves[moment.space]
-            at_s = saves[moment.lvc].current_s
-            at = f"{datetime.fromtimestamp(at_s, UTC):%Y-%m-%dT%H:%M:%S.%f}"[:-3] + "Z"
-            content = self._get(node, moment.space, at if moment.by_time else f"lvc:{moment.lvc}")
-            if content is None:
-                continue
-            lvc = next((lvc for lvc, save in saves.items() if save.content == content), None if content else 0)
-            assert lvc is not None, f"{moment}: a state that was never saved"
-            assert moment.by_time or lvc == moment.lvc, f"{moment}: version {lvc}"
-            began_s = saves[lvc].sent_s if lvc else 0
-            ended_s = saves[lvc + 1].answered_s if lvc + 1 in saves else math.inf
-            assert began_s - later_s <= at_s <= ended_s + EARLIER_S, f"{moment}: version {lvc}"
-            answers[moment] = lvc
-        return answers
-
-    def archived(self, answers: Answers) -> Answers:
-        """Leaves out the last two versions. The undo window has them, and 0.5.0 may never sample them."""
-        return {moment: lvc for moment, lvc in answers.items() if moment.lvc < len(self.saves[moment.space]) - 1}
+def read_sample(url: str, space: str, saves: dict[int, Save], lvc: int, *, by_time: bool) -> int | None:
+    """Returns the version that a node has for a version or for its time, or None if it refuses."""
+    at_s = saves[lvc].current_s
+    at = f"{datetime.fromtimestamp(at_s, UTC):%Y-%m-%dT%H:%M:%S.%f}"[:-3] + "Z" if by_time else f"lvc:{lvc}"
+    reply = send("GET", f"{url}/v1/spaces/{space}/data?consistency=stale&at={at}", None, None, 60)
+    if reply.code == "outside_window":
+        return None
+    assert reply.status == 200, reply
+    digest = hashlib.sha256(reply.content).hexdigest()
+    (found,) = [number for number, save in saves.items() if save.sha256 == digest] if reply.content else [0]
+    ended_s = saves[found + 1].answered_s if found + 1 in saves else math.inf
+    assert found == lvc or (by_time and found < lvc and at_s <= ended_s + EARLIER_S), (space, at, found)
+    return found
 
 
-def check_kept(game: Game, before: Answers, after: Answers) -> None:
-    """Each moment is answered as before, or more exactly. One that was answered with a later state is now answered
-    with the sample before it, unless that is too old."""
-    for moment, lvc in before.items():
-        saves = game.saves[moment.space]
-        if lvc <= moment.lvc:
-            assert lvc <= after.get(moment, -1) <= moment.lvc, f"{moment} was version {lvc}, is {after.get(moment)}"
-            continue
-        sampled = [one for one in range(1, moment.lvc + 1) if moment._replace(lvc=one, by_time=False) in before]
-        if sampled and saves[lvc].answered_s - saves[sampled[-1]].sent_s <= EARLIER_S:
-            assert sampled[-1] <= after.get(moment, -1), f"{moment} was version {lvc}, is {after.get(moment)}"
-        assert after.get(moment, -1) <= moment.lvc, f"{moment} is still a later version"
+@pytest.mark.slow
+def test_sampled_history_of_0_5_is_read_at_least_as_exactly(tmp_path: Path) -> None:
+    """0.5.0 sampled all states. Two nodes were paused, and it answered the last second of such a gap with a later
+    state. That moment now gets the preceding sample, unless that is too old."""
+    facts = read_facts(RECORDS["0.5.0"], "sampled.tar.xz")
+    all_saves = {name: {lvc: Save(*row) for lvc, row in enumerate(rows, 1)} for name, rows in facts["saves"].items()}
+    recorded = {(node, space, lvc, by_time): found for node, space, lvc, by_time, found in facts["answers"]}
+    assert any(found > lvc for (_, _, lvc, _), found in recorded.items())
+    command = node_command_at(facts["stopped_at"] + 60)
+    with unpacked(RECORDS["0.5.0"] / "sampled.tar.xz", tmp_path, command=command) as cluster, cluster.up():
+        for moment, before in recorded.items():
+            node, space, lvc, by_time = moment
+            saves = all_saves[space]
+            after = read_sample(cluster.node(node).http, space, saves, lvc, by_time=by_time)
+            sampled = [number for number in range(1, lvc + 1) if (node, space, number, False) in recorded]
+            if before <= lvc:
+                assert after is not None and before <= after, moment
+            elif sampled and saves[before].answered_s - saves[sampled[-1]].sent_s <= EARLIER_S:
+                assert after is not None and sampled[-1] <= after, moment
 
 
-def fill(game: Game, old: LocalCluster) -> dict[str, Answers] | None:
-    """Adds saves and gaps to the archives of 0.5.0. Returns each node's answers once they have all kinds of moments:
-    the clock decides what that release samples."""
-    for node, rounds in (("n2", 4), ("n3", 8)):  # 0.5.0 answers the last second of a gap with a later state
-        game.play(5, tuple(SIZES))
-        old.pause(node)
-        game.play(rounds, tuple(SIZES))
-        old.resume(node)
-    game.play(5, tuple(SIZES))
-    found = {node: game.archived(game.read(node, later_s=LATER_S)) for node in old.ids}
-    has_later = any(lvc > moment.lvc for answers in found.values() for moment, lvc in answers.items())
-    fewest = min(
-        sum((one.space, one.by_time) == (name, by_time) for one in found[node])
-        for node, name, by_time in product(old.ids, SIZES, (False, True))
-    )
-    return found if has_later and fewest >= 3 else None
+@pytest.mark.slow
+def test_gap_that_0_6_left_is_filled(tmp_path: Path) -> None:
+    """n3 received a snapshot transfer, and 0.6.0 did not fetch the history that it had missed."""
+    facts = read_facts(RECORDS["0.6.0"], "gap.tar.xz")
+    assert facts["missing"]
+    command = node_command_at(facts["stopped_at"] + 60)
+    with unpacked(RECORDS["0.6.0"] / "gap.tar.xz", tmp_path, command=command) as cluster, cluster.up():
+        third = cluster.node("n3")
+
+        def has_missing_versions() -> bool:
+            paths = [f"{name}/state?consistency=stale&at=lvc:{lvc}" for name, lvc in facts["missing"]]
+            return all(get(f"{third.http}/v1/spaces/{path}")[0] == 200 for path in paths)
+
+        until(has_missing_versions, "n3 does not fill its gap", timeout_s=90)
+        until(lambda: history_of(third).get("state") == "complete", "n3 still reports a gap", timeout_s=90)
+        for name, saves in facts["saved"].items():
+            for lvc, (gold, turn) in enumerate(saves, 1):
+                state = get_json(f"{third.http}/v1/spaces/{name}/state?consistency=stale&at=lvc:{lvc}")
+                assert hashlib.sha256(state.pop("map").encode()).hexdigest() == facts["maps"][name]
+                assert state == {"gold": gold, "turn": turn}
 
 
-@pytest.mark.cluster
-@pytest.mark.parametrize("release", releases_since("0.12.0"))
-def test_every_change_survives_upgrade_and_downgrade(release: str, tmp_path: Path) -> None:
-    """Since 0.6.0 the archive keeps every change, so both releases must return each version exactly."""
-    settings = {"level_max": downgrades()[release][0]}
-    created = LocalCluster.create(tmp_path / "c", nodes=1, settings=settings, env=environ_of(release))
+def test_every_change_survives_upgrade_and_downgrade(tmp_path: Path) -> None:
+    created = LocalCluster.create(tmp_path / "c", nodes=1, settings={"level_max": LEVELS[LAST]}, env=environ_of(LAST))
     with created.up() as old, today(old) as new, lastgood.sync.connect(old.endpoints) as store:
-        game = Game(old, store)
-        game.play(3, tuple(SIZES))
-        for cluster in (new, old, new):
+        spaces = [store.space(f"room-{size}", create=True, policy={"undo_bytes": 1}) for size in (1_000, 40_000)]
+        versions = {}
+        for cluster in (old, new, old, new):
             change(cluster, "n1")
-            game.play(3)
-            assert game.read("n1", later_s=0) == {moment: moment.lvc for moment in game.moments("n1")}
+            for space in spaces * 3:
+                lvc = space.write(0, os.urandom(64 if space.read() else int(space.name.removeprefix("room-")))).lvc
+                versions[space.name, lvc] = space.read()
+            for (name, lvc), content in versions.items():
+                assert get(f"{old.endpoints[0]}/v1/spaces/{name}/data?at=lvc:{lvc}") == (200, content)

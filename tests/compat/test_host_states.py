@@ -1,17 +1,22 @@
-"""States saved by released hot-swap hosts load with the same values as under release 0.6.0."""
+"""Rooms that the hosts of 0.5.0 and 0.6.0 saved after swaps load with the same values as under release 0.6.0.
 
+Each row of `swapped.json.xz` has the `kind` of RULES, the versions that had run (`history`), the `stored` bytes, the
+version that starts next, and the state that 0.6.0 had after one tick of that version.
+"""
+
+import base64
 import json
-import os
+import lzma
 import subprocess
 import sys
-from itertools import product
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import pytest
 
+import lastgood.sync
 from lastgood import testing
-from tests.compat.releases import environ_of
+from tests.compat.releases import RECORDS
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -31,31 +36,15 @@ def migrate(old, from_version):
     gold = old.gold if CODEC else old["gold"]
     return (Game if CODEC else dict)(gold=gold * (100 if from_version == "v1" or KIND == "unnamed" else 1))
 """
-# Starts each room with the first of its files, swaps to the others, and prints the resulting states.
+# A version without a name is named after the number of loads in its process, so each kind needs a new process.
 PROGRAM: Final = """
-import asyncio, json, sys, lastgood
+import json, sys, lastgood.sync
 from lastgood import hotswap
-assert (".whl" in lastgood.__file__) == (sys.argv[2] == "release")
-
-async def play(store, name, paths):
-    room, limits = await store.space(name, create=True), hotswap.Limits(1, 60, 60, 60, 60, 60)
-    async with hotswap.Host(hotswap.load(paths[0]), room=room, limits=limits) as host:
-        for path in paths[1:]:
-            swapping = asyncio.ensure_future(host.swap(path))
-            while host.phase.value != "probation" and not swapping.done():
-                await asyncio.sleep(0.001)
-            await host.tick()
-            assert (await swapping).live, swapping.result()
-        await host.tick()
-    return await room.load()
-
-async def main():
-    async with lastgood.connect(sys.argv[1]) as store:
-        print(json.dumps([await play(store, name, paths) for name, paths in json.load(sys.stdin)]))
-
-asyncio.run(main())
+with lastgood.sync.connect(sys.argv[1]) as store:
+    for name, path in json.load(sys.stdin):
+        with hotswap.ThreadHost(hotswap.load(path), room=store.space(name)) as host:
+            host.tick()
 """
-HISTORIES: Final = ["1", "2", "12", "121", "21", "123"]
 
 
 @pytest.mark.parametrize("kind", ["plain", "unnamed", "same-fields", "more-fields"])
@@ -63,21 +52,16 @@ HISTORIES: Final = ["1", "2", "12", "121", "21", "123"]
 def test_states_of_a_release_start_with_the_same_values(
     lastgood_cluster: testing.TestCluster, tmp_path: Path, release: str, kind: str
 ) -> None:
-    paths = {number: tmp_path / f"rules_{number}.py" for number in "123"}
-    for number, path in paths.items():
-        path.write_text(RULES.format(kind=kind, number=number) + MIGRATE * (number != "1"))
-
-    def play(library: str | None, twin: str, versions: list[str]) -> list[Any]:
-        rooms = [(f"{twin}-{release}-{kind}-{at}", [str(paths[n]) for n in each]) for at, each in enumerate(versions)]
-        endpoints = ",".join(lastgood_cluster.endpoints)
-        command = [sys.executable, "-P", "-c", PROGRAM, endpoints, "release" if library else "current"]
-        environ = os.environ | (environ_of(library) if library else {})
-        done = subprocess.run(command, input=json.dumps(rooms), env=environ, capture_output=True, text=True)
-        assert done.returncode == 0, done.stderr
-        return json.loads(done.stdout)
-
-    cases = list(product(HISTORIES, "123"))
-    histories, starts = map(list, zip(*cases, strict=True))
-    assert play(release, "expected", histories) == play(release, "actual", histories)
-    expected, actual = play("0.6.0", "expected", starts), play(None, "actual", starts)
-    assert dict(zip(cases, actual, strict=True)) == dict(zip(cases, expected, strict=True))
+    rows = json.loads(lzma.decompress((RECORDS[release] / "swapped.json.xz").read_bytes()))
+    rooms = {f"swapped-{release}-{kind}-{row['history']}-{row['start']}": row for row in rows if row["kind"] == kind}
+    assert rooms
+    for number in "123":
+        rules = RULES.format(kind=kind, number=number) + MIGRATE * (number != "1")
+        (tmp_path / f"rules_{number}.py").write_text(rules)
+    with lastgood.sync.connect(lastgood_cluster.endpoints) as store:
+        for name, row in rooms.items():
+            store.space(name, create=True).write(0, base64.b64decode(row["stored"]))
+        starts = [(name, str(tmp_path / f"rules_{row['start']}.py")) for name, row in rooms.items()]
+        command = [sys.executable, "-P", "-c", PROGRAM, ",".join(lastgood_cluster.endpoints)]
+        subprocess.run(command, input=json.dumps(starts), text=True, check=True)
+        assert {name: store.get(name) for name in rooms} == {name: row["expected"] for name, row in rooms.items()}

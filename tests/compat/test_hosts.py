@@ -10,21 +10,11 @@ import pytest
 
 import lastgood
 from lastgood import hotswap, testing
-from tests.compat.releases import WHEELS, environ_of
+from tests.compat.record_files import MIGRATE, RULES
+from tests.compat.releases import LAST, environ_of
 
 pytestmark = pytest.mark.cluster
 
-HOSTING: Final = sorted(WHEELS.keys() - {"0.1.0"})  # that one has neither `load` nor hosts
-RULES: Final = """
-import dataclasses, lastgood
-VERSION = "v{version}"
-Game = dataclasses.make_dataclass("Game", [("gold", int), ("chat", str)])
-CODEC = lastgood.StructCodec(Game, version={version}) if {typed} else None
-fields = vars if CODEC else lambda state: state
-def new_state(): return (Game if CODEC else dict)(gold=17, chat="x" * {length})
-def tick(state): fields(state)["gold"] += 1
-"""
-MIGRATE: Final = "def migrate(old, version):\n    fields(old)['gold'] *= 100\n    return old\n"
 PROGRAM: Final = """
 import sys, lastgood.sync
 from lastgood import hotswap
@@ -52,12 +42,11 @@ def test_released_and_current_hosts_continue_each_others_state(
             host.tick()
 
     for rules in (one, two):
-        for release in HOSTING:
-            play(rules)
-            gold = gold * (100 if (rules, release) == (two, HOSTING[0]) else 1) + 1
-            command = [sys.executable, "-P", "-c", PROGRAM, ",".join(lastgood_cluster.endpoints), lastgood_space.name]
-            environ = os.environ | environ_of(release)
-            done = subprocess.run([*command, rules], env=environ, capture_output=True, text=True, timeout=60)
-            assert (done.returncode, done.stdout) == (0, f"{gold}\n"), (release, done.stderr)
-            gold += 1
-            assert lastgood_space.load() == {"gold": gold, "chat": "x" * length}
+        play(rules)
+        gold = gold * (100 if rules == two else 1) + 1
+        command = [sys.executable, "-P", "-c", PROGRAM, ",".join(lastgood_cluster.endpoints), lastgood_space.name]
+        environ = os.environ | environ_of(LAST)
+        done = subprocess.run([*command, rules], env=environ, capture_output=True, text=True, timeout=60)
+        assert (done.returncode, done.stdout) == (0, f"{gold}\n"), done.stderr
+        gold += 1
+        assert lastgood_space.load() == {"gold": gold, "chat": "x" * length}

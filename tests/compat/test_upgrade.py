@@ -21,10 +21,8 @@ from lastgood_server.tools.local import LocalCluster
 from tests.compat.releases import (
     LAST,
     LEVELS,
-    MANUAL,
     WHEELS,
     change,
-    downgrades,
     environ_of,
     lead,
     releases_since,
@@ -36,6 +34,7 @@ from tests.system.users import wait_until_journals_are_compacted
 from tests.waiting import PATIENT, until
 
 COMMAND: Final = (sys.executable, "-P", "-c", "import lastgood_server; lastgood_server.main()")
+MANUAL: Final = Path(__file__).parents[2] / "docs" / "operations.md"
 WRITER: Final = """
 import itertools, sys, lastgood.sync
 with lastgood.sync.connect(sys.argv[1]) as store:
@@ -127,16 +126,20 @@ def test_every_earlier_feature_level_has_a_recorded_release() -> None:
     assert set(range(2, LEVEL)) <= {LEVELS[LAST] for release in releases_since("0.2.0")}
 
 
-def test_manual_names_the_settings_that_a_downgrade_must_remove() -> None:
+def new_settings() -> set[str]:
     known = json.loads((WHEELS[LAST].parent / "settings.json").read_text())
-    new_settings = {field.name for field in fields(NodeConfig)} - set(known)
-    assert downgrades()[LAST] == (LEVELS[LAST], new_settings), f"see Downgrade in {MANUAL}"
+    return {field.name for field in fields(NodeConfig)} - set(known)
+
+
+def test_manual_names_the_settings_that_a_downgrade_must_remove() -> None:
+    steps = MANUAL.read_text().partition("\n## Downgrade\n")[2].partition("\n## ")[0]
+    assert f"=={LAST}" in steps and [name for name in new_settings() if f"`{name}`" not in steps] == []
 
 
 @pytest.mark.slow
 @pytest.mark.cluster
 def test_documented_upgrade_downgrade_and_recovery_preserve_data(tmp_path: Path) -> None:
-    level, to_remove = downgrades()[LAST]
+    level, to_remove = LEVELS[LAST], new_settings()
     made = LocalCluster.create(tmp_path / "c", settings=PATIENT, env=environ_of(LAST))
     with made.up() as old, today(old) as new:
         written: list[bytes] = []

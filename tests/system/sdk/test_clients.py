@@ -9,7 +9,6 @@ import random
 import shutil
 import signal
 import subprocess
-from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, nullcontext
 from decimal import Decimal
@@ -22,10 +21,9 @@ from lastgood import space_key, space_name
 from lastgood_server.tools.cli.main import cli
 from lastgood_server.tools.local import LocalCluster, free_ports
 from lastgood_server.tools.local_config import HOST
-from tests.compat.releases import LAST, WHEELS
+from tests.compat.releases import LAST, RECORDS
 from tests.system.contract_client import Client, Reply
 from tests.system.proxies import Meddler, nginx
-from tests.tiers import slow_except
 from tests.waiting import until
 
 pytestmark = pytest.mark.cluster
@@ -34,13 +32,10 @@ DRIVERS = Path(__file__).parents[1] / "clients"
 ROOT = Path(__file__).resolve().parents[3]
 GO, JAVASCRIPT = TODAY = [ROOT / "examples/clients/lastgood.go", ROOT / "examples/clients/lastgood.mjs"]
 # People have copied the released ones, so these must keep working unchanged. Equal files run once.
-COPIES = sorted(path for client in TODAY for path in ROOT.glob(f"tests/compat/*/clients/{client.name}"))
-RELEASED = sorted(set({path.read_bytes(): path for path in (*COPIES, *TODAY)}.values()) - set(TODAY))
-# Tests of behaviour that was added after 0.5.0 also run with each later released client that differs from today's.
-SINCE_0_6 = list({path.read_bytes(): path for path in (*RELEASED, *TODAY) if path.parts[-3] != "bd6bc719"}.values())
-SINCE_0_7 = [path for path in SINCE_0_6 if path.parts[-3] != "af03e685"]
-GO_SINCE_0_6 = [path for path in SINCE_0_6 if path.suffix == GO.suffix]
-JAVASCRIPT_SINCE_0_6 = [path for path in SINCE_0_6 if path.suffix == JAVASCRIPT.suffix]
+COPIES = [RECORDS[LAST] / "clients" / client.name for client in TODAY]
+CLIENTS = list({path.read_bytes(): path for path in (*COPIES, *TODAY)}.values())
+GO_CLIENTS = [path for path in CLIENTS if path.suffix == GO.suffix]
+JAVASCRIPT_CLIENTS = [path for path in CLIENTS if path.suffix == JAVASCRIPT.suffix]
 NAMES = (f"room-{number}" for number in itertools.count(1))
 LOAD, SAVE = "^GET .*/state", "^PUT .*/state"
 
@@ -49,15 +44,8 @@ def client_id(path: Path) -> str:
     return f"{path.parts[-3]}{path.suffix}"
 
 
-def client_params(paths: Sequence[Path]) -> list:
-    """Only today's clients and those of the oldest and the newest release are not `slow`."""
-    released = [WHEELS[release].parent / "clients" / client.name for release in ("0.5.0", LAST) for client in TODAY]
-    fast_sources = {path.read_bytes() for path in (*released, *TODAY)}
-    return slow_except([path for path in paths if path.read_bytes() in fast_sources], paths)
-
-
 def clients(*paths: Path):
-    return pytest.mark.parametrize("command", client_params(paths), indirect=True, ids=client_id)
+    return pytest.mark.parametrize("command", paths, indirect=True, ids=client_id)
 
 
 def build(client: Path, source: str, tmp_path: Path) -> list:
@@ -146,7 +134,7 @@ def do(command, room, meddler):
 
 
 @pytest.mark.slow
-@clients(*RELEASED, *TODAY)
+@clients(*CLIENTS)
 def test_room_name_may_contain_colon_and_tilde(command, room, whole):
     with driven(command, f"~40:{room.name}", whole.endpoints) as driver:
         assert driver("load earn load") == ["0", "1", "1"]
@@ -184,7 +172,7 @@ def lose_answer(then=lambda: None):
     return rule
 
 
-@clients(*TODAY, *RELEASED)
+@clients(*CLIENTS)
 @pytest.mark.parametrize("proxied", [False, True], ids=["direct", "nginx"])
 def test_client_saves_each_state_once_and_no_bad_one_after_a_rollback(whole, meddler, command, proxied, tmp_path):
     leader = until(whole.leader, "no leader")
@@ -219,7 +207,7 @@ def test_client_saves_each_state_once_and_no_bad_one_after_a_rollback(whole, med
     assert not proxied or f"GET {base}/state 200 W/" in (tmp_path / "log").read_text()
 
 
-@clients(*TODAY, *RELEASED)
+@clients(*CLIENTS)
 def test_client_with_a_token_reaches_its_room_at_any_cluster_of_a_fleet(command, fleet):
     name = next(NAMES)
     for gold, cluster in zip((0, 2), fleet, strict=True):  # one of them redirects
@@ -245,7 +233,7 @@ def trusting(cluster: LocalCluster, role: str = "admin") -> dict[str, str]:
     return {"TOKEN": trust.token, "NODE_EXTRA_CA_CERTS": trust.cafile, "SSL_CERT_FILE": trust.cafile}
 
 
-@clients(*SINCE_0_6)
+@clients(*CLIENTS)
 def test_token_that_only_reads_loads_and_watches(command, fleet):
     cluster, name = fleet[0], next(NAMES)
     with (
@@ -259,7 +247,7 @@ def test_token_that_only_reads_loads_and_watches(command, fleet):
 
 
 @pytest.mark.slow
-@clients(*SINCE_0_6)
+@clients(*CLIENTS)
 def test_configuration_error_is_reported_as_a_definite_failure(command, fleet, whole):
     secure, (plain, *_), dead = fleet[0].endpoints[0], whole.endpoints, f"https://{HOST}:{free_ports(1)[0]}"
     for urls, env, words in [
@@ -277,7 +265,7 @@ def test_configuration_error_is_reported_as_a_definite_failure(command, fleet, w
         assert do("load earn") == ["0", "1"]
 
 
-@clients(*SINCE_0_6)
+@clients(*CLIENTS)
 def test_permanent_error_is_not_retried(do, meddler, room):
     for rule, word in [
         (refuse(507, "storage_full"), "storage_full"),
@@ -292,7 +280,7 @@ def test_permanent_error_is_not_retried(do, meddler, room):
     assert room.load().body == {"gold": 1}
 
 
-@clients(*SINCE_0_6)
+@clients(*CLIENTS)
 def test_save_with_an_unknown_outcome_can_be_retried(do, meddler, room):
     meddler.once(SAVE, lose_answer())
     meddler.once(SAVE, refuse(507, "storage_full"))  # true of this attempt only
@@ -337,7 +325,7 @@ def repeat_as_before_0_6(request):
     return dataclasses.replace(request, target=request.target.partition("?")[0]).send()
 
 
-@clients(*SINCE_0_6)
+@clients(*CLIENTS)
 def test_client_checks_after_a_412_whether_its_own_save_succeeded(do, meddler, room):
     meddler.once(SAVE, repeat_as_before_0_6)
     assert do("earn earn") == ["2", "3"]
@@ -346,7 +334,7 @@ def test_client_checks_after_a_412_whether_its_own_save_succeeded(do, meddler, r
     assert do("earn load") == ["unknown", "4"]
 
 
-@clients(*SINCE_0_6)
+@clients(*CLIENTS)
 def test_etag_weakened_by_a_proxy_is_sent_in_its_original_form(do, meddler, room):
     def weaken(request):
         reply = request.send()
@@ -358,7 +346,7 @@ def test_etag_weakened_by_a_proxy_is_sent_in_its_original_form(do, meddler, room
     assert do("load earn") == ["1", "2"] and made in meddler.requests[-1].headers.values()
 
 
-@clients(*SINCE_0_6)
+@clients(*CLIENTS)
 def test_room_is_deleted_only_if_it_is_unchanged(do, meddler, room):
     room.save({"gold": 10})
     assert do("delete load") == ["conflict", "10"]
@@ -370,7 +358,7 @@ def test_room_is_deleted_only_if_it_is_unchanged(do, meddler, room):
     assert room.api.ask("GET", room.path).status == 404
 
 
-@clients(*SINCE_0_6)
+@clients(*CLIENTS)
 def test_load_waits_for_the_rollback_of_a_guard_whose_abort_failed(do, meddler):
     meddler.once("/abort", refuse(403, "forbidden"))
     assert do("guard earn fail load earn") == ["guarded", "2", "failed", "1", "2"]
@@ -384,7 +372,7 @@ def test_failed_confirmation_reports_the_rollback(do, room):
     assert "conflict: the guard has rolled the room back" in do("end")[0]
 
 
-@clients(*GO_SINCE_0_6)
+@clients(*GO_CLIENTS)
 def test_guard_rolls_back_if_its_context_ends_or_its_block_panics(do, meddler, room):
     for words, told in [("cancel fail", "failed"), ("cancel end", "canceled"), ("panic", "panicked")]:
         assert do(f"guard earn {words}")[-1] == told
@@ -403,7 +391,7 @@ def test_guard_rolls_back_if_its_context_ends_or_its_block_panics(do, meddler, r
     assert [one for one in room.api.good("GET", f"{room.path}/updates") if one["state"] == "open"] == []
 
 
-@clients(*GO_SINCE_0_6)
+@clients(*GO_CLIENTS)
 def test_cancelled_call_reports_whether_its_outcome_is_unknown(do, meddler):
     assert do("cancel load earn guard renew load") == ["ok", "canceled", "canceled", "canceled", "ok", "1"]
 
@@ -449,7 +437,7 @@ def random_numbers(count: int) -> list[str]:
     ]
 
 
-@clients(*SINCE_0_6)
+@clients(*CLIENTS)
 def test_each_number_is_saved_as_it_was_loaded(do, meddler, command):
     if command[0] != "node":
         assert do("use-number") == ["ok"]
@@ -459,7 +447,7 @@ def test_each_number_is_saved_as_it_was_loaded(do, meddler, command):
         assert copy(do, meddler, text) == exact(text)
 
 
-@clients(*JAVASCRIPT_SINCE_0_6)
+@clients(*JAVASCRIPT_CLIENTS)
 def test_javascript_uses_special_types_only_if_number_would_lose_precision(do, meddler):
     meddler.once(LOAD, loading("[17, 0.1, 123450000000000000000, 76561198000000001, 99999999999999.99]"))
     assert do("types") == [
@@ -469,7 +457,7 @@ def test_javascript_uses_special_types_only_if_number_would_lose_precision(do, m
     assert do("types") == [f"BigInt:{10**21} Number:1e+21"]
 
 
-@clients(*GO_SINCE_0_6)
+@clients(*GO_CLIENTS)
 def test_go_does_not_save_a_number_that_it_has_rounded(do, meddler):
     for number in LONG:
         assert f"rounded: load {number} into" in copy(do, meddler, f'["\\"", {{"n": {number}}}]')
@@ -486,11 +474,11 @@ SAVE_MANY, LIST = "^POST /v1/states", "^GET /v1/states"
 
 
 def only(client: Path):
-    paths = [path for path in SINCE_0_7 if path.suffix == client.suffix]
-    return pytest.mark.parametrize("back_end_command", client_params(paths), indirect=True, ids=client_id)
+    paths = [path for path in CLIENTS if path.suffix == client.suffix]
+    return pytest.mark.parametrize("back_end_command", paths, indirect=True, ids=client_id)
 
 
-@pytest.fixture(params=client_params(SINCE_0_7), ids=client_id)
+@pytest.fixture(params=CLIENTS, ids=client_id)
 def back_end_command(request, built):
     return built(request.param, "back_end")
 
