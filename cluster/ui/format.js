@@ -120,7 +120,7 @@ export function formatAuthor({ by, program, address }) {
   return by && origin ? `${by} (${origin})` : by || origin;
 }
 
-/** The title of a history entry. The API keeps an older wording for rollbacks because released SDKs match it. */
+/** The title of a history entry. The API keeps an older wording for rollbacks because the SDK matches it. */
 export function activityTitle({ what, is_undo: isUndo }) {
   const title = what.replace(" went back", " rolled back").replace(", and deleted were ", ", and deleted ")
     .replace(" deleted came back", " restored");

@@ -60,7 +60,7 @@ def misses_shortened_names(prefix: str | None, first_names: Callable[[str, int],
 
 
 class ShortenedNameCheck:
-    """Runs the check for a client, which also covers older nodes and all clusters of a fleet."""
+    """Runs the check for a client, which also covers all clusters of a fleet."""
 
     def __init__(self) -> None:
         self._reported_prefixes: set[str] = set()

@@ -25,7 +25,7 @@ COMMON_DESCRIPTIONS: Final = {
     "done_bytes": "Bytes received and verified.",
     "during_update": (
         "Refuse with `precondition_failed` to add the space unless an open update with this label covers its name, so "
-        "that the update's rollback removes it. Ignored below feature level 9."
+        "that the update's rollback removes it."
     ),
     "epoch": "Epoch of the space, which increases with each rollback.",
     "from_lvc": "Version before the rollback.",

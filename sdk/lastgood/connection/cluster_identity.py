@@ -23,7 +23,7 @@ class ClusterIdentityCheck:
     def __init__(self) -> None:
         self.identity = ""
         """The identity that a node last reported, or `?` if that node did not know it yet. It is empty before the first
-        response, and as long as only nodes of older releases have responded."""
+        response."""
         self.fleet = ""
         """The version (key index) of the fleet map, from the latest WebSocket handshake. It is `?` if the node did not
         know it, and empty outside a fleet."""

@@ -2,9 +2,6 @@
 
 from collections.abc import AsyncIterator
 from itertools import count
-from typing import Final
-
-from msgspec import UNSET
 
 from lastgood.answers import DeletedSpace
 from lastgood.api.spaces import RESTORABLE_BYTES_MAX, RESTORABLE_SPACES_MAX
@@ -13,8 +10,6 @@ from lastgood.deleting.clusters import Cluster
 from lastgood.deleting.selection import Candidate
 from lastgood.errors import Forbidden
 from lastgood.requests import ListDeletedSpaces
-
-UNDOABLE_DELETIONS_LEVEL: Final = 10  # from this feature level on, the size limit exempts the deletions of a rollback
 
 
 def list_deleted(cluster: Cluster, prefix: str) -> AsyncIterator[DeletedSpace]:
@@ -42,7 +37,7 @@ async def reason_for_loss(cluster: Cluster, candidates: list[Candidate]) -> str 
 async def count_evictions(cluster: Cluster, candidates: list[Candidate]) -> int | None:
     """Predicts how many earlier deleted spaces the cluster would remove permanently to retain these.
 
-    It follows `Registry.evict_deleted_spaces`. Returns None if the token or the node does not allow a prediction.
+    It follows `Registry.evict_deleted_spaces`. Returns None if the token does not allow a prediction.
     """
     if not candidates:
         return 0
@@ -50,17 +45,14 @@ async def count_evictions(cluster: Cluster, candidates: list[Candidate]) -> int 
         earlier_by_uid = {space.uid: space async for space in list_deleted(cluster, "")}
     except Forbidden:
         return None
-    exempts_undos = (await cluster.cluster()).cluster_version >= UNDOABLE_DELETIONS_LEVEL
     # A space that exceeds the size limit on its own is removed immediately, and displaces nothing.
     new_sizes = [candidate.stored_bytes for candidate in candidates if candidate.stored_bytes <= RESTORABLE_BYTES_MAX]
     excess_count = len(earlier_by_uid) + len(new_sizes) - RESTORABLE_SPACES_MAX
     excess_bytes = sum(new_sizes) - RESTORABLE_BYTES_MAX
     evictable: list[tuple[int, bool]] = []  # the counted size of each space and whether it is exempt, oldest first
     for space in reversed(earlier_by_uid.values()):
-        if space.stored_bytes is UNSET:
-            return None
-        is_exempt = exempts_undos and space.undo is not None
-        counted_bytes = 0 if is_exempt else space.stored_bytes
+        is_exempt = space.undo is not None  # the size limit exempts the deletions of a rollback
+        counted_bytes = 0 if is_exempt else space.stored_bytes or 0
         excess_bytes += counted_bytes
         if space.held_by is None:
             evictable.append((counted_bytes, is_exempt))

@@ -30,7 +30,6 @@ from lastgood.updates import Window, prepare_open_request
 STEP_GRACE_S: Final = 60.0  # the cluster rolls a release back if its next step is overdue by this long
 BUSY_TIMEOUT_S: Final = 30.0  # how long to wait for spaces that are in another update
 BUSY_RETRY_S: Final = 0.2
-BULK_UPDATES_LEVEL: Final = 3  # the feature level from which an update can cover any number of spaces
 HOLDER_TIMEOUT_S: Final = 1.0
 
 
@@ -90,7 +89,7 @@ async def apply_route_change(store: ReleaseClient, draft: RouteDraft, steps: Seq
     before = draft.state
     after = draft.state_after(steps)
     moves_users = before.rules and after.rules and without_urls(before.rules) != without_urls(after.rules)
-    if not moves_users or before.spaces is None or not await supports_bulk_updates(store):
+    if not moves_users or before.spaces is None:
         await store.kv.txn(steps, reason)
         return
     async with _guard_route(store, draft.service) as open_update:
@@ -145,8 +144,3 @@ async def take_back(store: ReleaseClient, service: str, reason: str) -> TakenBac
         response.one_sided,
         response.one_sided_complete,
     )
-
-
-async def supports_bulk_updates(store: ReleaseClient) -> bool:
-    """Returns whether all nodes support updates of any number of spaces, and cohorts that list users."""
-    return (await store.cluster()).cluster_version >= BULK_UPDATES_LEVEL

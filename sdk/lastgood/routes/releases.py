@@ -32,7 +32,6 @@ from lastgood.routes.changes import (
     BUSY_TIMEOUT_S,
     STEP_GRACE_S,
     apply_route_change,
-    supports_bulk_updates,
 )
 from lastgood.routes.checks import CHECK_TIMEOUT_S, CHECKS_PER_PERIOD, Check, HealthMonitor, url_check
 from lastgood.routes.key_layout import service_prefix
@@ -157,7 +156,6 @@ class _Rollout:
     _original_cohorts: tuple[Cohort, ...] | None = None  # set if testers had the version before the release
     _rules: Rules | None = None  # as of the last step; None before the first
     _reported_progress: ReleaseState | None = None
-    _has_bulk_updates: bool = False
     earlier_updates: tuple[int, ...] = ()  # see `ReleaseState.before`
 
     def _covered_spaces(self) -> list[str]:
@@ -174,7 +172,6 @@ class _Rollout:
         if draft.rules_of(self._version) is None:  # otherwise successive rollbacks would form a cycle
             self.earlier_updates = draft.completed_updates
         await self._resolve_prefix(draft.state.spaces)
-        self._has_bulk_updates = self._prefix is not None and await supports_bulk_updates(self._store)
         self._check_cohorts(draft.state.rules)
         if not draft.tester_cohorts(self._version):
             yield
@@ -220,8 +217,6 @@ class _Rollout:
                     "determined"
                 )
                 raise BadRequest(f"{message}; list the users instead, as in {{'attr': '{USER}', 'in': ['ann']}}")
-        if not self._has_bulk_updates:
-            raise Conflict("cohorts cannot move spaces until all nodes run this release")
 
     async def step(
         self, progress: ReleaseState, url: str | None, first_users: Mapping[str, Sequence[str] | str] | None
@@ -288,11 +283,11 @@ class _Rollout:
         """Changes the route and adds the spaces that the rules assign to the version, in one log entry.
 
         The cluster selects a share of the spaces with the same hash that the route uses for users. The spaces are
-        listed by name instead if a cohort stays on another version, or if a node runs an older lastgood release.
+        listed by name instead if a cohort stays on another version.
         """
         if self._prefix is None:
             await self._update.extend((), steps, reason)
-        elif self._has_bulk_updates and all(cohort.target == self._version for cohort in rules.cohorts):
+        elif all(cohort.target == self._version for cohort in rules.cohorts):
             cohort_spaces = {space_of(user, space_prefix) for cohort in rules.cohorts for user in cohort.match.among}
             tester_spaces = [
                 name for name in sorted(cohort_spaces) if await none_if_not_found(self._store.space_info(name))

@@ -311,7 +311,6 @@ async def test_guarded_block_can_load_and_save_after_an_import(
     room: lastgood.Space, cluster: FakeCluster, tmp_path: Path
 ) -> None:
     """The space is another one then, in a new epoch, and its update is still open."""
-    cluster.level = 3
     await room.save({"gold": 17})
     await room.export_file(tmp_path / "good")
     with pytest.raises(ZeroDivisionError):

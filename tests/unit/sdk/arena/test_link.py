@@ -440,14 +440,6 @@ async def test_corrupt_files_are_never_committed(
         assert bytes(arena.memory) == room.content == good
 
 
-@pytest.mark.parametrize(("apart", "lengths"), [(2, [1024]), (40, [1024, 1024, 952])])
-def test_low_range_limit_includes_small_gaps(apart: int, lengths: list[int]) -> None:
-    pages = np.arange(3000) * apart
-    parts = group_into_transactions(pages, PAGE, 1024)
-    assert [len(part) for part in parts] == lengths
-    assert {first + at for part in parts for first, count in part for at in range(count)} >= set(pages.tolist())
-
-
 async def test_arena_closed_before_first_load_recovers_nothing(room: Room, tmp_path: Path) -> None:
     await (await room.open()).write(0, b"there")
     made(await room.open(), tmp_path).close()

@@ -92,7 +92,7 @@ async def test_import_of_a_locked_database_fails(room: lastgood.Space, shop: Pat
 async def test_import_replaces_the_content_atomically(
     room: lastgood.Space, cluster: FakeCluster, tmp_path: Path
 ) -> None:
-    """Also while an update is open, which no other space is adopted in; and nothing is left of the way."""
+    """This holds during an open update too, and the hidden space is removed."""
     seen = set()
 
     def look(done: int, total: int) -> None:
