@@ -1,8 +1,9 @@
 """Names the right method when a program calls one that other stores have, such as `store.list()`."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, ClassVar, Final
+from functools import wraps
+from typing import TYPE_CHECKING, Any, ClassVar, Final, cast
 
 # Each table maps the right spelling to the names that users guess for it.
 STORE_GUESSES: Final = {
@@ -16,6 +17,7 @@ STORE_GUESSES: Final = {
     "snapshot_many(prefix=..., label=...), or snapshot(label) of space(name)": "snapshot create_snapshot",
     "snapshots(prefix)": "list_snapshots",
     "rollback(names=[name], to=...), or restore_space(name) for a deleted space": "restore revert undo undelete",
+    "rollback(..., dry_run=True)": "rollback_dry_run",
     "changed(prefix, since=...)": "changes",
     "diff_state(moment) of space(name)": "diff diff_state compare",
     "log(path) of space(name)": "log versions",
@@ -29,6 +31,7 @@ SPACE_GUESSES: Final = {
     "log(path), which returns an iterator": "history versions changes changed",
     "diff_state(moment)": "compare state_diff",
     "rollback(to=...)": "restore revert undo",
+    "rollback(..., dry_run=True)": "rollback_dry_run",
     "snapshot(label)": "create_snapshot take_snapshot",
     "snapshots(), which returns an iterator": "list_snapshots",
     "info().version": "version lvc",
@@ -67,6 +70,21 @@ class SpaceGuesses(_Guesses):
     """The base of both kinds of `Space`."""
 
     _guesses = SPACE_GUESSES
+
+
+def explain_positional_prefix[Method: Callable[..., Any]](rollback: Method) -> Method:
+    """Shows the right keywords for `store.rollback("room-1")`, which could mean one space or a prefix."""
+
+    @wraps(rollback)
+    async def call(store: object, /, *args: object, **kwargs: object) -> object:
+        if args:
+            raise TypeError(
+                f"rollback() takes only keyword arguments: pass names=[{args[0]!r}] for that space, "
+                f"or prefix={args[0]!r} for all spaces whose names start with it"
+            )
+        return await rollback(store, **kwargs)
+
+    return cast("Method", call)
 
 
 @contextmanager

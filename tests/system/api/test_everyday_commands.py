@@ -138,27 +138,27 @@ def test_terminal_prints_moments_that_commands_accept(user: User, space: str, te
     assert user.run("diff", space, "version:1", "snapshot:1") == "gold: 17 → -1\n"
 
 
-@pytest.mark.parametrize(("is_terminal", "word"), [(True, "version"), (False, "lvc")])
-def test_details_and_errors_say_version_only_on_a_terminal(
-    user: User, space: str, monkeypatch: pytest.MonkeyPatch, is_terminal: bool, word: str
+@pytest.mark.parametrize("is_terminal", [True, False])
+def test_details_and_errors_say_version(
+    user: User, space: str, monkeypatch: pytest.MonkeyPatch, is_terminal: bool
 ) -> None:
     monkeypatch.setattr(_NamedTextIOWrapper, "isatty", lambda _: is_terminal)
     user.run("put", space, '{"gold": 17}')
     user.run("snapshot", "create", space)
     for command in (("space", "show", space), ("snapshot", "show", space, "1")):
-        assert re.search(rf"{word}\S* +1\n", user.run(*command))
+        assert re.search(r"version\S* +1\n", user.run(*command))
     error = user.run("rollback", space, "--to", "version:1", "--if-lvc", "7", "--dry-run", code=1)
-    assert f"is at {word} 1, not 7" in error.lower()
+    assert "is at version 1, not 7" in error.lower()
 
 
-@pytest.mark.parametrize(("is_terminal", "word"), [(True, "version"), (False, "lvc")])
-def test_bisect_and_selective_rollback_say_version_only_on_a_terminal(
-    user: User, space: str, monkeypatch: pytest.MonkeyPatch, is_terminal: bool, word: str
+@pytest.mark.parametrize("is_terminal", [True, False])
+def test_bisect_and_selective_rollback_say_version(
+    user: User, space: str, monkeypatch: pytest.MonkeyPatch, is_terminal: bool
 ) -> None:
     monkeypatch.setattr(_NamedTextIOWrapper, "isatty", lambda _: is_terminal)
     user.run("put", space, '{"gold": 17}')
-    assert f"the state of {word}:1 passes" in user.run("bisect", space, "--check", "true", code=1)
-    assert f"none differs from {word}:1" in user.run("rollback", space, "--to", "version:1", "--only", "gold")
+    assert "the state of version:1 passes" in user.run("bisect", space, "--check", "true", code=1)
+    assert "none differs from version:1" in user.run("rollback", space, "--to", "version:1", "--only", "gold")
 
 
 def test_duration_that_is_not_a_label_suggests_a_relative_time(user: User, space: str) -> None:
@@ -171,12 +171,12 @@ def test_duration_that_is_not_a_label_suggests_a_relative_time(user: User, space
     user.run("rollback", space, "--to", "1m")
 
 
-def test_pipe_prints_the_released_spellings_of_moments(user: User, space: str) -> None:
+def test_pipe_prints_the_spellings_of_the_manual(user: User, space: str) -> None:
     user.run("put", space, '{"gold": 17}')
     (user.folder / "bad.json").write_text('{"gold": -1}')
-    assert re.fullmatch(rf"saved {space}: lvc 2, epoch \d+\n", user.run("state", "set", space, "bad.json"))
-    assert re.findall(r"(?:version|lvc):\d+", user.run("log", space))[:2] == ["lvc:2", "lvc:1"]
-    assert f"undo it: lastgood rollback {space} 1\n" in user.run("rollback", space, "--to", "version:1")
+    assert user.run("state", "set", space, "bad.json") == f"saved {space}: version 2\n"
+    assert re.findall(r"(?:version|lvc):\d+", user.run("log", space))[:2] == ["version:2", "version:1"]
+    assert f"undo it: lastgood rollback {space} --to snapshot:1\n" in user.run("rollback", space, "--to", "version:1")
 
 
 def test_byte_commands_accept_a_version(user: User, space: str) -> None:

@@ -255,7 +255,7 @@ def test_wal_command_names_the_missing_versions_and_continues(request_count, sub
     subject.disturb = subject.evict
     subject.requests_until_disturbance = request_count
     result = subject.user.invoke("wal", subject.name)
-    lvcs = [int(line.split()[2]) for line in result.stdout.splitlines()[1:]]
+    lvcs = [int(line.split()[0]) for line in result.stdout.splitlines()[1:]]
     missing = sorted(set(range(lvcs[0], lvcs[-1])) - set(lvcs))
     assert result.exit_code == 1 and lvcs[-1] == subject.api.good("GET", subject.path)["lvc"]
     assert f"versions {missing[0]} to {missing[-1]} " in " ".join(result.stderr.split())

@@ -64,8 +64,8 @@ def test_confirmed_update_can_be_rolled_back_by_its_label(user: User, api: Clien
     api.good("PUT", f"/v1/spaces/{room}/data?offset=0", b"a plugin's bytes")
     user.run("update", "confirm", room)
     listed = user.run("update", "list", room).splitlines()
-    assert listed[0].split()[:5] == ["ID", "LABEL", "STATE", "SPACES", "SNAPSHOT"]
-    assert listed[1].split()[:5] == [str(opened["id"]), "v9", "confirmed", room, str(opened["snapshot"])]
+    assert listed[0].split()[:5] == ["ID", "LABEL", "STATE", "SPACES", "OPENED"]
+    assert listed[1].split()[:4] == [str(opened["id"]), "v9", "confirmed", room]
     assert api.ask("GET", f"/v1/spaces/{room}/snapshots/@v9").code == "not_found"
     assert "1 page would change" in user.run("rollback", room, "--update", "v9", "--dry-run")
     user.run("rollback", room, "--update", "v9")
@@ -87,7 +87,7 @@ def test_aborting_an_update_reverts_an_import(user: User, room: str, tmp_path: P
     space = f"{room}-made"
     for state in ("good", "bad"):
         (tmp_path / state).write_text(state)
-    user.run("import", "--create", space, tmp_path / "good")
+    user.run("import", space, tmp_path / "good")
     user.run("update", "open", space, "--label", "v2", "--deadline-s", 60)
     user.run("import", space, tmp_path / "bad")
     assert user.run("read", space) == "bad"

@@ -162,7 +162,7 @@ def test_label_is_unpinned_and_deleted_under_a_prefix(api, store, user, prefix, 
     assert pins() == [["audit"], ["default"]]
     assert user.run("snapshot", "unpin", *selection, "--holder", "audit") == "unpinned 1 of 1 snapshot\n"
     assert user.run("snapshot", "delete", *selection) == "deleted 1 of 1 snapshot\n"
-    assert "has a snapshot '@friday'" in user.run("snapshot", "delete", *selection, code=1)
+    assert "has a snapshot 'friday'" in user.run("snapshot", "delete", *selection, code=1)
     assert len(list(store.snapshots(prefix, label="monday"))) == count + 1
 
 

@@ -204,7 +204,7 @@ def test_log_lists_the_values_of_a_field(api: Client, user: User, space: str) ->
         for _ in range(70):  # more than may be open at once
             assert room.read(0, 4, at_lvc=1) == b"LGST"
     lines = user.run("log", space, "players/ann/gold").splitlines()
-    assert [line.split()[2:4] for line in lines] == [["lvc:4", "20"], ["lvc:3", "-5"], ["lvc:1", "20"]]
+    assert [line.split()[2:4] for line in lines] == [["version:4", "20"], ["version:3", "-5"], ["version:1", "20"]]
     shown = user.run("log", f"{space}@lvc:3", "players/ann/gold", "--limit", "1", "--json")
     assert json.loads(shown) == msgspec.to_builtins(found[1])
     api.good("PUT", f"/v1/spaces/{space}-bytes", {})
@@ -228,10 +228,10 @@ def test_dry_run_prints_a_moment_only_if_it_has_the_restored_values(user: User, 
         room.save({"ann": {"gold": 417}, "bob": {"gold": 1}})
         time.sleep(0.002)
         room.save({"ann": {"gold": -900}, "bob": {"gold": 2}})
-        for printed in re.search(r"→ 417, as of (.+) \((lvc:1)\)", user.run(*dry_run)).groups():
+        for printed in re.search(r"(version:1)  (.+)  ann/gold: -900 → 417", user.run(*dry_run)).groups():
             assert user.run("state", "show", f"{space}@{printed}", "ann/gold") == "417\n"
         room.save({"ann": {"gold": -900}, "bob": {"gold": -5}})
-        assert "ann/gold: -900 → 417, bob/gold: -5 → 2, from 2 versions\n" in user.run(*dry_run)
+        assert "2 versions  -      ann/gold: -900 → 417, bob/gold: -5 → 2\n" in user.run(*dry_run)
 
 
 def test_log_without_a_path_shows_differences_on_a_terminal(user: User, space: str, monkeypatch) -> None:
@@ -265,7 +265,7 @@ sys.exit(125 if gold is None else gold < 0)""")
         assert (found.good, found.bad, len(found.changes), len(sums)) == (6, 7, 2, len(set(sums)))
         assert user.json("bisect", space, *check) == msgspec.to_builtins(found)
         told = user.run("bisect", space, *check)
-        assert "gold: 5 → -6\n" in told and told.endswith(f"roll back: lastgood rollback {space} lvc:6\n")
+        assert "gold: 5 → -6\n" in told and told.endswith(f"roll back: lastgood rollback {space} --to version:6\n")
         assert "fails the check" in user.run("bisect", space, *check, "--good", "lvc:7", code=1)
         assert "passes the check" in user.run("bisect", space, "--check", "true", code=1)
         with lastgood.sqlite.connect(store, f"{space}-shop") as db:
@@ -274,7 +274,7 @@ sys.exit(125 if gold is None else gold < 0)""")
             with db:
                 db.execute("insert into player values(?)", (gold * 10,))
         shown = user.run("bisect", f"{space}-shop", *check)
-        assert f"lastgood sql {space}-shop@lvc:4 --diff" in shown
+        assert f"lastgood sql {space}-shop@version:4 --diff" in shown
 
 
 def test_json_save_preserves_python_types(api: Client, user: User, space: str) -> None:
@@ -312,9 +312,9 @@ def test_edit_retries_after_invalid_json(user: User, tmp_path, editor: Path, spa
     editor.write_text('{"ann": 2 "bob": 3}\n{"ann": 2, "bob": 3}\n')
     editing = user.start("state", "edit", space, stdin=subprocess.PIPE)
     said = editing.communicate(b"y\n", timeout=60)
-    assert b"lvc 2" in said[0] and b"Expecting ',' delimiter: line 1 column 11" in said[1], said
+    assert b"version 2" in said[0] and b"Expecting ',' delimiter: line 1 column 11" in said[1], said
     assert user.json("state", "show", space) == {"ann": 2, "bob": 3}
-    assert "is no longer at LVC 1" in user.run("state", "set", space, "state.json", "--if-lvc", "1", code=1)
+    assert "is no longer at version 1" in user.run("state", "set", space, "state.json", "--if-lvc", "1", code=1)
 
 
 def test_edit_is_rejected_after_a_concurrent_save(
@@ -327,7 +327,7 @@ def test_edit_is_rejected_after_a_concurrent_save(
         room.save({"ann": 1})
         monkeypatch.setattr("click.edit", lambda filename: (room.save({"ann": 7}), Path(filename).write_text("[2]")))
         said = user.run("state", "edit", space, code=1)
-        assert "no longer at LVC 1" in said
+        assert "no longer at version 1" in said
         assert Path(said.partition("your text is in ")[2].splitlines()[0]).read_text() == "[2]"
         assert room.load() == {"ann": 7}
 

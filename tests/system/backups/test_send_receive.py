@@ -115,7 +115,7 @@ def test_diverged_space_is_replaced_only_on_request(user: User) -> None:
     assert user.root("d") == before
     _, undo = user.run("receive", "one.lgs", "--replace").strip().split("; undo it: lastgood ")
     told = next(line for line in user.run("history").splitlines() if "d was replaced;" in line)
-    assert told.endswith(f"; received d@1; what was there: lastgood {undo}")
+    assert told.endswith(f"; received d@1; undo: lastgood {undo}")
     assert user.root("d") == user.json("snapshot", "show", "d", "@one")["root"] != before
     user.run(*undo.split())
     assert user.root("d") == before

@@ -138,7 +138,7 @@ def test_state_is_redelivered_after_the_command_fails(api: Client, start: Start,
     write(api, "edge-red", b"worse")
     assert "exit status 3" in edge.line()
     write(api, "edge-red", b"first")
-    until(lambda: "lvc 3," in edge.line())  # before that it may try the other again
+    until(lambda: "version 3," in edge.line())  # before that it may try the other again
     (tmp_path / "red").unlink()
     assert edge.next(after_failures=True) == b"first"  # once more: the command may have done half of the other
 

@@ -211,7 +211,7 @@ def test_online_verify_checks_all_nodes_and_triggers_repairs(running: LocalClust
     assert "data.mdb" in report["nodes"][2]["damages"][0]
     until(lambda: verify()[0] == 0)  # a new checkpoint was written from memory
     assert room.read("n2") == (200, room.content)
-    assert "whole" in CliRunner().invoke(cli, ["verify", "--endpoints", room.url("n1")]).stdout
+    assert "no corruption" in CliRunner().invoke(cli, ["verify", "--endpoints", room.url("n1")]).stdout
 
 
 def damage_checkpoint(data: Path) -> None:

@@ -50,7 +50,7 @@ def test_verify_detects_a_corrupt_page_and_a_corrupt_journal(stopped: LocalClust
     assert whole.exit_code == 0
     (report,) = json.loads(whole.stdout)["nodes"]
     assert (report["whole"], report["spaces"], report["snapshots"], report["pages"]) == (True, 1, 1, 40)
-    assert "whole" in verify(stopped.node("n1").data).stdout
+    assert "no corruption" in verify(stopped.node("n1").data).stdout
 
     data = Path(stopped.node("n1").data)
     flip(data / "heap" / "pages-4096", 10 * 4096 + 7)  # slot 10

@@ -93,7 +93,7 @@ def test_replay_corrects_old_and_new_rooms_and_skips_those_that_it_cannot_replay
             follow_recipe("Replay the requests", cluster, tmp_path, since, "")
         golds = {room.space: room.state["gold"] for room in store.states("room-")}
     assert golds == {"room-old": 15, "room-new": 5, "room-overspent": 60, "room-edited": 7}
-    assert re.findall(r"left: (\S+): a (request|save)", capfd.readouterr().out) == [
+    assert re.findall(r"skipped (\S+): a (request|save)", capfd.readouterr().out) == [
         ("room-edited", "save"),
         ("room-overspent", "request"),
     ]
@@ -123,10 +123,9 @@ def test_replay_passes_over_repairs_and_rollbacks_only_if_they_were_undone(start
         with pytest.raises(subprocess.CalledProcessError):
             follow_recipe("Replay the requests", cluster, tmp_path, since, "", "--rolled-back-too")
         assert [store.space(name).load()["gold"] for name in names] == [15, 15, 15, 7, 1, 110]
-    assert re.findall(r"left: (\S+): a (repair|save)", capfd.readouterr().out) == [
+    assert re.findall(r"skipped (.+?): a (repair|save)", capfd.readouterr().out) == [
         ("room-edited", "save"),
-        ("room-kept-repair", "repair"),
-        ("room-kept-rollback", "repair"),
+        ("room-kept-repair, room-kept-rollback", "repair"),
     ]
 
 

@@ -84,9 +84,9 @@ WRITES = {
     "Store.space fork": lambda scene: scene.store.space(scene.new_name, create=True, fork=scene.bad),
     "Store.restore_space": lambda scene: scene.store.restore_space(scene.old_name),
     "Store.change": lambda scene: scene.store.change([scene.name, scene.other_name], lambda both: worsen(both[0])),
-    "Store.rollback": lambda scene: scene.store.rollback(scene.prefix, to="@bad"),
+    "Store.rollback": lambda scene: scene.store.rollback(prefix=scene.prefix, to="@bad"),
     "Store.rollback names": lambda scene: scene.store.rollback(names=[scene.name], to="@bad"),
-    "Store.rollback where": lambda scene: scene.store.rollback(scene.prefix, to="@bad", where='list == "good"'),
+    "Store.rollback where": lambda scene: scene.store.rollback(prefix=scene.prefix, to="@bad", where='list == "good"'),
     "Store.repair": lambda scene: scene.store.repair(scene.new_name, lambda _: BAD, names=[scene.name], since="lvc:1"),
     "Store.undo_repair": lambda scene: scene.store.undo_repair(scene.repaired),
     "Space.save": lambda scene: scene.room.save(dict(BAD)),
@@ -107,7 +107,7 @@ ONLY_AFTERWARDS = ("Store.repair", "Store.undo_repair", "Space.rollback")
 # These change no space's content or existence. A release opens an update of its own.
 OTHER_METHODS = """
     add_member ask browse changed changed_fields close cluster deleted_spaces events fleet get guard history home
-    idempotency_key member moment_text move_leader open release remove_member rollback_dry_run route safe_to_restart
+    idempotency_key member moment_text move_leader open release remove_member route safe_to_restart
     settled snapshot_many snapshots space_info spaces states tell_transfer transfers update_member watch watched when
     bisect delete_snapshot diff diff_state digest_rows export_file get_snapshot info load log moment pages pin reach
     read read_pages read_version rollbacks set_policy snapshot unpin wal
@@ -301,7 +301,7 @@ async def test_rollback_within_a_guard_can_change_other_spaces(store, new_scene)
     scene = await new_scene("other_name")
     await store.put(scene.other_name, BAD)
     async with scene.room.guard("v2", 600, 60):
-        await store.rollback(scene.prefix, where='list == "bad"')
+        await store.rollback(prefix=scene.prefix, where='list == "bad"')
     assert await scene.states() == {scene.name: GOOD, scene.other_name: GOOD}
 
 

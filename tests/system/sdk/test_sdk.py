@@ -39,7 +39,7 @@ async def test_import_snapshot_rollback_and_fork_preserve_content(
     good = await room.snapshot("good")
     await room.tx([(0, b"bad"), (2 << 20, b"update")], if_lvc=imported.lvc)
     assert (await room.diff(good)).pages_changed == 2
-    assert (await room.rollback_dry_run(good)).pages_changed == 2
+    assert (await room.rollback(good, dry_run=True)).pages_changed == 2
     done = await room.rollback("good")
     assert (done.pages_reverted, done.verified, done.snapshot) == (2, True, good.id)
     await room.export_file(tmp_path / "out")

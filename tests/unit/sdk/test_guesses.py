@@ -43,12 +43,18 @@ def test_connect_needs_endpoints_from_somewhere(monkeypatch: pytest.MonkeyPatch)
         (lastgood.sync.Store, "status", "cluster()"),
         (lastgood.Space, "get", "load()"),
         (lastgood.sync.Space, "history", "log(path)"),
+        (lastgood.sync.Store, "rollback_dry_run", "rollback(..., dry_run=True)"),
     ],
 )
 def test_guessed_method_names_the_right_one(owner: type, guess: str, spelling: str) -> None:
     with pytest.raises(AttributeError, match=re.escape(f"has no attribute {guess!r}; use {spelling}")):
         getattr(object.__new__(owner), guess)
     assert guess not in dir(object.__new__(owner))
+
+
+async def test_rollback_explains_a_positional_argument() -> None:
+    with pytest.raises(TypeError, match=r"names=\['room-1'\] for that space, or prefix='room-1' for all"):
+        await lastgood.connect("127.0.0.1:7801").rollback("room-1", to="good")
 
 
 @pytest.mark.parametrize(("owner", "guesses"), [(lastgood.Store, STORE_GUESSES), (lastgood.Space, SPACE_GUESSES)])

@@ -58,19 +58,20 @@ def test_spaces_can_be_created_listed_shown_and_deleted(run: Run) -> None:
     assert [one["name"] for one in run("space", "list", "--json").json] == ["other", "room"]
     table = run("space", "list", "--prefix", "ro").text.splitlines()
     assert table[0].split()[:2] == ["SPACE", "SIZE"] and len(table) == 2
-    assert "page size      8192" in run("space", "show", "other").text
+    assert "page size 8.0 KiB" in " ".join(run("space", "show", "other").text.split())
+    assert run("space", "create", "other", "--json").json["page_size"] == 8192, "it exists already"
     refused = run("space", "create", "other", "--page-size", 4096)
     assert refused.code == 1 and "conflict" in refused.err
     assert run("space", "delete", "room", "--json").json == {"deleted": "room"}
     assert run("space", "show", "room").code == 1
-    assert "it cannot be restored" in run("space", "delete", "other").text  # these nodes are of an older release
+    assert "it cannot be restored" in run("space", "delete", "other").text  # these nodes retain no deleted spaces
 
 
 def test_read_returns_written_bytes_and_invalid_requests_fail(run: Run, tmp_path: Path) -> None:
     run("space", "create", "room")
     (tmp_path / "f").write_bytes(b"from a file")
     assert run("write", "room", "--offset", 3, tmp_path / "f", "--json").json["lvc"] == 1
-    assert "lvc 2" in run("write", "room", "--offset", 0, "-", input=b"abc").text
+    assert "version 2" in run("write", "room", "--offset", 0, "-", input=b"abc").text
     assert run("read", "room", "--offset", 2, "--length", 5).out == b"cfrom"
     assert run("read", "room").out == b"abcfrom a file"
     assert run("read", "room", "--at-lvc", 1, "--length", 4).out == b"\0\0\0f"
@@ -169,7 +170,7 @@ def test_failed_import_reports_the_lvc_to_roll_back_to(run: Run, cluster: FakeCl
     failed = run("import", "room", tmp_path / "in", "--json")
     assert failed.code == 1
     assert failed.json["error"]["rollback_lvc"] == 1
-    assert "roll back to LVC 1" in failed.err
+    assert "roll back to version 1" in failed.err
 
 
 def test_snapshot_show_accepts_an_attached_or_separate_reference(run: Run) -> None:
@@ -189,20 +190,20 @@ def test_snapshots_can_be_created_compared_pinned_and_deleted(run: Run) -> None:
     run("snapshot", "create", "room")
     assert [one["id"] for one in run("snapshot", "list", "room", "--json").json] == [2, 1]
     assert [one["id"] for one in run("snapshot", "list", "room", "--limit", 1, "--json").json] == [2]
-    assert "label        v1" in run("snapshot", "show", "room", "@v1").text
+    assert "label     v1" in run("snapshot", "show", "room", "@v1").text
     assert run("snapshot", "diff", "room", "@v1", "2", "--json").json["pages_changed"] == 2
     assert "2 pages changed (8.0 KiB)" in run("snapshot", "diff", "room", "1").text
-    assert "pinned by me" in run("snapshot", "pin", "room", "1", "--holder", "me").text
+    assert "pinned (holders: me)" in run("snapshot", "pin", "room", "1", "--holder", "me").text
     assert run("snapshot", "delete", "room", "1").code == 1
     assert "had no pin of 'default', and is still pinned by me" in run("snapshot", "unpin", "room", "1").text
     assert run("snapshot", "unpin", "room", "1", "--holder", "me", "--json").json["pins"] == []
     assert "snapshot 1 was not pinned" in run("snapshot", "unpin", "room", "1", "--holder", "me").text
     assert run("snapshot", "delete", "room", "1", "--json").json == {"space": "room", "deleted": "1"}
-    assert "`lastgood rollback room lvc:1` can still restore that state" in run("snapshot", "delete", "room", "2").text
+    assert "`lastgood rollback room --to version:1` can still restore" in run("snapshot", "delete", "room", "2").text
     run("space", "create", "room-2")
     cut = run("snapshot", "create", "room", "room-2", "--label", "cut", "--json").json
     assert [one["space"] for one in cut["snapshots"]] == ["room", "room-2"]
-    assert "room-2" in run("snapshot", "create", "--prefix", "room-").text
+    assert "of room-2" in run("snapshot", "create", "--prefix", "room-").text
 
 
 def test_rollback_restores_content_and_wal_lists_before_images(run: Run) -> None:
@@ -217,9 +218,10 @@ def test_rollback_restores_content_and_wal_lists_before_images(run: Run) -> None
     assert (done["from_lvc"], done["to_lvc"], done["lvc"], done["snapshot"]) == (2, 1, 3, 1)
     assert run("read", "room", "--length", 4).out == b"good"
     undone = run("rollback", "room", "--lvc", 2).text
-    assert "to lvc          2" in undone and undone.endswith(
-        f"undo it: lastgood rollback room {done['left_snapshot'] + 1}\n"
-    )
+    assert undone.splitlines() == [
+        "room rolled back to version:2",
+        f"undo it: lastgood rollback room --to snapshot:{done['left_snapshot'] + 1}",
+    ]
     assert run("read", "room", "--length", 4).out == b"bad!"
     outside = run("rollback", "room", "--lvc", 99, "--json")
     assert (outside.code, outside.json["error"]["newest_lvc"]) == (1, 4)
@@ -228,9 +230,9 @@ def test_rollback_restores_content_and_wal_lists_before_images(run: Run) -> None
     assert len(run("wal", "room", "--limit", 1).text.splitlines()) == 2
 
 
-def test_status_watch_and_transfers_print_what_the_cluster_reports(run: Run, cluster: FakeCluster, url: str) -> None:
+def test_status_watch_and_transfers_print_what_the_cluster_reports(run: Run, cluster: FakeCluster) -> None:
     assert run("status", "--json").json["leader"] == "n1"
-    assert url in run("status").text and "quorum" not in run("status").text
+    assert run("status").text.startswith("Healthy: ") and "quorum" not in run("status").text
     cluster.down = {0}
     assert "0 of 1 nodes can be reached, no quorum" in run("status").text
     cluster.events = [
@@ -269,7 +271,7 @@ def test_updates_can_be_opened_confirmed_aborted_and_listed(run: Run, cluster: F
     opened = run("update", "open", "room", "--label", "v2", "--deadline-s", 30, "--json").json
     assert (opened["state"], opened["space"], opened["snapshot"]) == ("open", "room", 1)
     assert run("update", "open", "room", "--label", "v3", "--deadline", 30).code == 1
-    assert "state     confirmed" in run("update", "confirm", "room").text
+    assert run("update", "confirm", "room").text == "update 1 (v2) confirmed for room\n"
     assert run("update", "confirm", "room", opened["id"], "--json").json["state"] == "confirmed", (
         "a second time is fine"
     )
@@ -283,7 +285,8 @@ def test_updates_can_be_opened_confirmed_aborted_and_listed(run: Run, cluster: F
     assert [part["space"] for part in group["spaces"]] == ["other", "room"]
     run("write", "other", "--offset", 0, "-", input=b"bad!")
     assert "v3" in run("update", "show", "v3").text
-    shown = run("update", "abort", "v3", "--reason", "red").text
+    assert "aborted; 2 spaces rolled back" in run("update", "abort", "v3", "--reason", "red").text
+    shown = run("update", "show", "v3").text
     assert "reason    red" in shown and "LEFT SNAPSHOT" in shown
     assert cluster.spaces["other"].content == b"good"
 
@@ -341,14 +344,14 @@ def test_invalid_duration_is_rejected(written: str) -> None:
 
 
 def test_status_shows_history_retention(run: Run, cluster: FakeCluster) -> None:
-    assert "ALL SPACES HAVE" not in run("status").text
+    assert "is retained" not in run("status").text
     cluster.facts = {"archive_changes_s": 0, "archive_changes_space": "world", "archive_s": 7200}
     cluster.facts["archive_minutes_s"] = 7 * 86_400
-    assert [" ".join(line.split()) for line in run("status").text.splitlines()[-4:]] == [
-        "ALL SPACES HAVE FOR THE LAST LIMITED BY REASON",
-        "each change 0 s world -",
-        "each second 2 h - -",
-        "each minute 7 d - -",
+    cluster.facts["identity"] = "1 0 1 games"
+    assert [line for line in run("status").text.splitlines() if line.startswith("Every ")] == [
+        "Every change is retained for 0 s; limited by world.",
+        "Every second is retained for 2 h.",
+        "Every minute is retained for 7 d.",
     ]
 
 

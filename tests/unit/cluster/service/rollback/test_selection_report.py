@@ -1,14 +1,12 @@
 """What a rollback and its preview report about the spaces and snapshots that they select."""
 
-import inspect
 from datetime import datetime
 
 import pytest
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from lastgood import Store, requests
-from lastgood.rollbacks.options import PreviewOptions, RollbackOptions
+from lastgood import requests
 from lastgood.rollbacks.totals import sum_results
 from lastgood_server.node.log.commands import CreateSpaceOp, TakeSnapshotsOp
 from lastgood_server.node.log.limits import StateLimits
@@ -94,10 +92,3 @@ async def test_prefix_that_is_a_name_warns_only_if_it_selects_other_spaces(leade
         (warning,) = (await leader.ask(prefix="a1", to="@good", dry_run=dry_run, **selection)).warnings
         assert "'a1' is the name of a space, but also selects others, such as a10." in warning
         assert (await leader.ask(prefix="a2", to="@good", dry_run=dry_run, **selection)).warnings == []
-
-
-@pytest.mark.parametrize(
-    ("method", "options"), [(Store.rollback, RollbackOptions), (Store.rollback_dry_run, PreviewOptions)]
-)
-def test_overloads_accept_every_option(method, options) -> None:
-    assert {"self", "prefix", *options.__annotations__} == set(inspect.signature(method).parameters)

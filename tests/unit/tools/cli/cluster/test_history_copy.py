@@ -98,5 +98,6 @@ def test_force_is_sent_only_if_the_leader_requires_it(run, cluster):
 
 def test_status_gives_the_reported_reason_for_short_retention(run, cluster):
     cluster.facts = {"archive_s": 60, "archive_space": "world", "archive_reasons": {"seconds": "disk_full"}}
+    cluster.facts["identity"] = "1 0 1 games"
     text = run("status").text
     assert text.count("the disk was nearly full") == 2 and "large share" not in text
