@@ -24,7 +24,7 @@ import lastgood
 from benchmarks.harness import Report, local_cluster, machine, options
 from lastgood.files import in_parallel
 from lastgood_server.chaos.game_day.game import Game
-from lastgood_server.tools.cli.rollbacks.rollback_progress import ProgressLines
+from lastgood_server.tools.cli.progress import ProgressLines
 
 SELECTION = {"where": "players/*/gold < 0", "only": "players/*/gold"}
 LOSS = 1_000_000
@@ -155,7 +155,7 @@ async def _roll_back(
     service.latencies_s.clear()
     service.longest_other_save_s.value = 0
     started_s = time.monotonic()
-    result = await store.rollback(**request, progress=ProgressLines())
+    result = await store.rollback(**request, progress=ProgressLines().report_rollback)
     duration_s = time.monotonic() - started_s
     saves = len(service.latencies_s)
     if result.changed != len(service.rooms):

@@ -305,7 +305,7 @@ def test_interrupted_command_reports_its_deletions_and_can_be_repeated(store, us
     with monkeypatch.context() as patch, ExitStack() as stack:
         # A test run in the background ignores SIGINT.
         stack.callback(signal.signal, signal.SIGINT, signal.signal(signal.SIGINT, signal.default_int_handler))
-        patch.setattr(command._ProgressPrinter, "__call__", fail_after_first_delete)
+        patch.setattr(command.ProgressLines, "report_spaces", fail_after_first_delete)
         done = user.invoke("delete", "--prefix", prefix)
     assert done.exit_code == (1 if is_ctrl_c else 3) and "run the command again" in done.stderr
     assert "deleted under this prefix since then" in done.stderr
@@ -325,7 +325,7 @@ def send_signal_twice(_printer, phase, done, _total):
     if (phase, done) == ("deleted", 1):
         for _ in range(2):
             os.kill(os.getpid(), signal_number)
-delete_many._ProgressPrinter.__call__ = send_signal_twice
+delete_many.ProgressLines.report_spaces = send_signal_twice
 main.main()
 """
 

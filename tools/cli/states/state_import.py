@@ -16,12 +16,12 @@ from lastgood.errors import from_problem
 from lastgood.requests import StateSave
 from lastgood_server.tools.cli.client import Client, Failure, client_options, to_failure
 from lastgood_server.tools.cli.output import escape_controls, print_to_stderr, warn
+from lastgood_server.tools.cli.progress import ProgressLines
 from lastgood_server.tools.documents import BadDocument, Document, Layout, read_documents
 
 BATCH_DOCUMENTS_MAX: Final = 500
 BATCH_BYTES_MAX: Final = 2 << 20
 FAILURES_MAX: Final = 100
-PROGRESS_INTERVAL_S: Final = 2.0
 RETRY_PAUSE_S: Final = 0.2
 RETRYABLE_STATUSES: Final = (429, 503, 504)
 JSON_HEADERS: Final = {"Content-Type": "application/json"}
@@ -107,14 +107,14 @@ class _Importer:
         self._timeout_s = timeout_s
         self._clock_s = clock_s
         self._document_count = 0  # unknown for a pipe
-        self._progress_due_s = clock_s() + PROGRESS_INTERVAL_S
+        self._progress = ProgressLines(clock_s)
 
     def check(self, file: IO[bytes], layout: Layout) -> None:
         """Reads the file once in advance, so that a malformed file changes nothing."""
         start = file.tell()
         for _ in read_documents(file, layout):
             self._document_count += 1
-            self._show_progress(f"checked {self._document_count:,} documents")
+            self._progress.print_if_due(f"checked {self._document_count:,} documents")
         file.seek(start)
 
     async def run(self, store: lastgood.Store, documents: Iterator[Document]) -> None:
@@ -130,7 +130,7 @@ class _Importer:
             if self.counts.failed >= FAILURES_MAX:
                 raise BadDocument(batch[-1].line, f"stopped because at least {FAILURES_MAX} documents were rejected")
             processed_count += len(batch)
-            self._show_progress(
+            self._progress.print_if_due(
                 f"{processed_count / self._document_count:.0%}: {self.counts}"
                 if self._document_count
                 else str(self.counts)
@@ -174,11 +174,6 @@ class _Importer:
         else:
             return False
         return True
-
-    def _show_progress(self, text: str) -> None:
-        if self._clock_s() >= self._progress_due_s:
-            self._progress_due_s = self._clock_s() + PROGRESS_INTERVAL_S
-            click.echo(text, err=True)
 
 
 def _warn_of_json_in_strings(documents: Iterator[Document]) -> Iterator[Document]:
