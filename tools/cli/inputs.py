@@ -7,7 +7,7 @@ from typing import IO, Final
 import click
 
 from lastgood.api.operation import TX_BYTES_MAX
-from lastgood_server.cluster.units import decode_text
+from lastgood_server.cluster.units import decode_text, detect_encoding
 from lastgood_server.tools.cli.client import Failure
 from lastgood_server.tools.cli.output import size_text
 
@@ -35,18 +35,14 @@ def read_state(file: IO[bytes], name: str) -> bytes:
 
 
 def read_space_names(file: IO[bytes], count_max: int = sys.maxsize) -> list[str]:
-    """Reads a `--names` file. Raises Failure as soon as it has more than `count_max` names, or is too large.
-
-    Accepts UTF-8 with or without a byte-order mark, and UTF-16 as Windows programs write it.
-    """
+    """Reads a `--names` file. Raises Failure as soon as it has more than `count_max` names, or is too large."""
     content = bytearray()
     bytes_max = NAMES_FIRST_READ_BYTES
     while True:
         content += file.read(bytes_max + 1 - len(content))
         if len(content) > NAMES_FILE_BYTES_MAX:
             raise _too_large("--names", NAMES_FILE_BYTES_MAX)
-        is_utf16 = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-        names = content.decode("utf-16" if is_utf16 else "utf-8-sig", "replace").split()
+        names = content.decode(detect_encoding(content), "replace").split()
         is_complete = len(content) <= bytes_max
         # The end of a part may be half of a character, which looks like one more name.
         if len(names) > (count_max if is_complete else count_max + 1):

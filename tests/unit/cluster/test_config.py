@@ -139,6 +139,7 @@ def saved_as(text: str) -> dict[str, bytes]:
         "byte-order mark": text.encode("utf-8-sig"),
         "UTF-16": text.encode("utf-16"),
         "UTF-16, big-endian": b"\xfe\xff" + text.encode("utf-16-be"),
+        "UTF-16 without a mark": text.encode("utf-16-le"),
         "CRLF": text.replace("\n", "\r\n").encode(),
         "CR": text.replace("\n", "\r").encode(),
         "tabs": text.replace(" ", "\t").encode(),
@@ -161,10 +162,10 @@ def test_settings_and_tokens_accept_common_encodings_and_line_endings(tmp_path: 
         assert read_token(str(file)) == token, way
 
 
-@pytest.mark.parametrize("encoding", ["latin-1", "utf-16-le"])
-def test_unsupported_encoding_error_recommends_utf8(tmp_path: Path, encoding: str) -> None:
+@pytest.mark.parametrize("raw", ['data = "/größer"\n'.encode("latin-1"), b"SQLite format 3\0"])
+def test_unsupported_encoding_error_recommends_utf8(tmp_path: Path, raw: bytes) -> None:
     file = tmp_path / "saved"
-    file.write_bytes('id = "n1"\ndata = "/größer"\n'.encode(encoding))
+    file.write_bytes(raw)
     for read in (lambda path: load_config(path, {}), load_tokens, read_token):
         with pytest.raises((ConfigError, TokenFileError, click.UsageError), match="save the file as UTF-8"):
             read(str(file))

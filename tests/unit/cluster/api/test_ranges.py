@@ -118,12 +118,12 @@ def test_missing_resource_fails_if_match_and_passes_if_none_match():
     assert etags.if_none_match_holds("*", None)
 
 
-@pytest.mark.parametrize(("text", "ms"), [("0s", 0), ("500ms", 500), ("10s", 10_000), ("10m", 600_000)])
+@pytest.mark.parametrize(("text", "ms"), [("0s", 0), ("500ms", 500), ("10s", 10_000), ("10m", 600_000), ("1us", 1)])
 def test_wait_is_parsed_to_milliseconds(text, ms):
     assert parse_wait_ms(text) == ms
 
 
-@pytest.mark.parametrize("text", ["", "1", "s", "1h", "-1s", "1.5s", "+1s", "1 s", "601s", "11m", "1s\n", "١s"])
+@pytest.mark.parametrize("text", ["", "1", "s", "1h", "-1s", "1m30", "+1s", "1M", "601s", "11m", "1s\n", "١s"])
 def test_invalid_wait_is_rejected(text):
     with pytest.raises(ValueError, match="wait is"):
         parse_wait_ms(text)

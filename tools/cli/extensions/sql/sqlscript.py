@@ -15,6 +15,7 @@ import apsw
 import apsw.unicode
 
 from lastgood.sqlite.texts import run_statement
+from lastgood_server.cluster.units import ENCODING_PREFIX_BYTES, detect_encoding
 from lastgood_server.tools.cli.extensions.sql.sqlformat import (
     UNDECODED_BYTE,
     Style,
@@ -45,18 +46,13 @@ def text_lines(
 ) -> Iterator[str]:
     """Yields the decoded lines of a file. The arguments are those of `open`.
 
-    If `encoding` is UTF-8, UTF-16 is detected too, and a byte-order mark is removed.
+    If `encoding` is UTF-8, UTF-16 and UTF-32 are detected too, and a byte-order mark is removed.
     """
     reader = file if isinstance(file, io.BufferedReader) else io.BufferedReader(file)  # type: ignore[type-var]
-    first_bytes = reader.peek(2)[:2]
     if codecs.lookup(encoding).name != "utf-8":
         errors = errors or "strict"
-    elif first_bytes in (b"\xff\xfe", b"\xfe\xff"):
-        encoding = "utf-16"
-    elif b"\0" in first_bytes:
-        encoding = "utf-16-be" if first_bytes[0] == 0 else "utf-16-le"
     else:
-        encoding = "utf-8-sig"
+        encoding = detect_encoding(reader.peek(ENCODING_PREFIX_BYTES))
     with io.TextIOWrapper(reader, encoding, errors or "surrogateescape", newline) as text:
         for line_number, line in enumerate(iter(partial(text.readline, SQL_CHARS_MAX + 1), ""), 1):
             if len(line) > SQL_CHARS_MAX:
