@@ -1,5 +1,6 @@
 """Tests the parsing of desired-state files, and the errors for invalid ones."""
 
+import json
 import os
 from pathlib import Path
 
@@ -176,3 +177,27 @@ def test_directory_yields_all_visible_configuration_files(tmp_path: Path, monkey
     monkeypatch.setattr(desired, "FILE_BYTES_MAX", 3)
     with pytest.raises(InvalidDesiredState, match="more than 3 bytes"):
         read(tmp_path, "spaces:")
+
+
+@pytest.mark.parametrize("name", ["games.json", "stdin"])
+@pytest.mark.parametrize("escapes", [True, False])
+def test_any_valid_json_is_read_exactly(tmp_path: Path, name: str, escapes: bool) -> None:
+    location = '/backups/\U0001f600 \x85 \u2028 \x7f \\ud83d "[a]": b'
+    schedule = {"to": location, "spaces": ["null"], "prefix": None, "every": "1d", "keep_last": 7}
+    text = json.dumps({"backups": {"nightly": schedule}}, indent="\t", ensure_ascii=escapes).replace(
+        'y": {', 'y"\r\n: {'
+    )
+    nightly = read(tmp_path, text, name).backups["nightly"]
+    assert (nightly.to, list(nightly.spaces), nightly.prefix, nightly.keep_last) == (location, ["null"], None, 7)
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        ('{\n\t"spaces": {\n\t\t"a": {} "b": {}\n}}', "games.json:3: Expecting ',' delimiter"),
+        ('{\n\t"spaces": {\n\t\t"a": {},\n\t\t"a": {}\n}}', "games.json:4: spaces.a: is defined twice"),
+    ],
+)
+def test_error_in_json_names_its_line(tmp_path: Path, text: str, message: str) -> None:
+    with pytest.raises(InvalidDesiredState, match=message):
+        read(tmp_path, text, "games.json")
