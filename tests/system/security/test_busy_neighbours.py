@@ -177,12 +177,17 @@ async def test_backup_lists_the_updates_of_its_run_but_not_all_earlier_ones(clus
     assert {update.id for update in at_end} == {open_update.id, earlier_ids[-1], *later_ids}
 
 
-async def test_backup_notices_that_the_oldest_update_was_confirmed_during_its_run(cluster) -> None:
+@pytest.mark.parametrize("guard_count", [1, 5])
+async def test_backup_notices_that_the_oldest_update_was_confirmed_during_its_run(
+    cluster, monkeypatch, guard_count
+) -> None:
+    monkeypatch.setattr(update_commands, "LIST_MAX", 2)
     async with connect(cluster, "shop") as store:
         await store.put("cart-1", 1)
         await store.put("cart-2", 1)
         long_update = await store.updates.open(["cart-1"], label="v2", deadline_s=600)
-        await store.updates.abort(await store.updates.open(["cart-2"], label="guard", deadline_s=600))
+        for _ in range(guard_count):
+            await store.updates.abort(await store.updates.open(["cart-2"], label="guard", deadline_s=600))
         at_start = await update_commands.list_open_and_recent_updates(store)
         await store.updates.confirm(long_update)
         at_end = await update_commands.list_open_and_recent_updates(store, at_start)
