@@ -226,7 +226,7 @@ class ArrayCodec(_RowsCodec["numpy.ndarray[Any, Any]"]):
     100000
     """
 
-    def pack(self, rows: numpy.ndarray[Any, Any]) -> Memento:
+    def pack(self, rows: "numpy.ndarray[Any, Any]") -> Memento:
         """Packs a one-dimensional array of `dtype`. Raises Unsavable for any other."""
         if not hasattr(rows, "dtype"):
             raise Unsavable(f"{self.name} must be a NumPy array, got {type(rows).__name__}; use FixedCodec for tuples")
@@ -237,7 +237,7 @@ class ArrayCodec(_RowsCodec["numpy.ndarray[Any, Any]"]):
             )
         return self._pack_payload(len(rows), rows.tobytes())
 
-    def unpack(self, memento: Memento) -> numpy.ndarray[Any, Any]:
+    def unpack(self, memento: Memento) -> "numpy.ndarray[Any, Any]":
         """Returns the rows as a new, writable array of `dtype`. Raises Incompatible or DamagedMemento."""
         import numpy
 

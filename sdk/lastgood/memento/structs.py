@@ -156,7 +156,7 @@ class _TypedCodec[S](VersionedCodec):
 
     def __init__(
         self,
-        kind: type[S] | TypeExpression,
+        kind: "type[S] | TypeExpression",
         *,
         name: str | None = None,
         version: int,
