@@ -4,7 +4,7 @@
 | --- | --- |
 | `arena` | an arena file of ARENA_BYTES, whose first byte is 5 |
 | `hosts/TYPED-LENGTH` | the bytes of a room that a hot-swap host has saved with 18 gold and version 1 of RULES |
-| `backups/` | three runs, of which the last leaves the rooms at BACKED_UP_TURNS |
+| `backups/` | several runs, of which the last leaves the rooms at BACKED_UP_TURNS |
 | `data/`, `facts.json` | a stopped node, and the digests of the versions that only its archive has |
 """
 
@@ -53,7 +53,7 @@ with lastgood.sync.connect(os.environ["LASTGOOD_ENDPOINTS"]) as store:
         with hotswap.ThreadHost(hotswap.load(name + ".py"), room=store.space(name, create=True)) as host:
             host.tick()
 """
-ROOMS_PER_RUN: Final = (20, 16, 3)  # 16 changed rooms are packed, but 3 get objects of their own
+ROOMS_PER_RUN: Final = (3, 20, 16, 3)  # 16 changed rooms are packed, but 3 get objects of their own
 BACKED_UP_TURNS: Final = [3] * 3 + [2] * 13 + [1] * 4
 ARCHIVED_BYTES: Final = {"small": 1_000, "large": 40_000}
 
@@ -82,7 +82,7 @@ def record_files(
         for name in names:
             (scratch / "hosts" / name).write_bytes(get(f"{url}/v1/spaces/{name}/data")[1])
 
-        for turn, room_count in enumerate(ROOMS_PER_RUN, 1):
+        for turn, room_count in enumerate(ROOMS_PER_RUN):
             for number in range(room_count):
                 request("PUT", f"spaces/room-{number}", {})
                 request("PUT", f"spaces/room-{number}/state", {"turn": turn})

@@ -40,9 +40,10 @@ def test_record_passes_the_compatibility_tests_and_freezes_its_level(clone):
     assert recorded.returncode == 0, recorded.stderr
     (wheel,) = clone.glob(f"tests/compat/*/lastgood-{RELEASE}-*.whl")
 
-    selection = f"{wheel.parent.name} or {RELEASE}"
-    tested = run_module(clone, "pytest", "-q", "tests/compat/test_released.py", "-k", selection)
-    assert tested.returncode == 0 and "8 passed" in tested.stdout, tested.stdout
+    assert list(clone.glob("tests/compat/*/*.whl")) == [wheel]
+    files = [f"tests/compat/test_{name}.py" for name in ("released", "killed", "files", "same_effects")]
+    tested = run_module(clone, "pytest", "-q", *files, "-k", f"{wheel.parent.name} or {RELEASE} or program")
+    assert tested.returncode == 0 and "15 passed" in tested.stdout, tested.stdout
 
     assert f"feature level {LEVEL} is released" in run_module(clone, "tests.compat.make_level").stdout
     repeated = run_module(clone, "tests.compat.record")

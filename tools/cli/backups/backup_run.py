@@ -131,8 +131,7 @@ class BackupJob:
         spaces_to_prune = {name for name, result in results.items() if retention_changed or not result.unchanged}
         packs = await repository.packs(scope.directory)
         pruner = BackupPruner(repository, packs, scope.cluster, policy.keep, backups)
-        # Pointers keep older releases from mistaking an outdated backup for the newest.
-        await pruner.store_pointers(spaces_to_prune)
+        await pruner.find_standalone(spaces_to_prune)
         retire_before = ""
         if not self.report.failures:
             await self._record_run(repository, scope, last_run, backups, infos, saved_keys, updates)

@@ -76,9 +76,6 @@ class Member(World):
     def connected_peer_ids(self) -> list[str]:
         return [member.id for member in self.peers() if member.is_up and member.is_reachable]
 
-    def release_of(self, peer: str) -> tuple[int, ...]:
-        return 0, 7, 0
-
     def has_recent_contact(self, peer: str) -> bool:
         return peer in self.connected_peer_ids
 
