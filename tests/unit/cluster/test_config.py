@@ -21,6 +21,13 @@ def test_environment_and_overrides_take_precedence_over_the_file(tmp_path: Path)
     assert (config.journal_bytes_max, config.log_level, config.insecure) == (2_000_000, "error", True)
 
 
+def test_empty_variables_are_ignored(tmp_path: Path) -> None:
+    path = tmp_path / "node.toml"
+    path.write_text('id = "n1"\ndata = "/d"\ntoken_file = "/tokens"\nallowed_hosts = ["games"]\n')
+    environ = {f"LASTGOOD_{name}": "" for name in ("ID", "DATA", "TOKEN_FILE", "ALLOWED_HOSTS", "JOURNAL_BYTES_MAX")}
+    assert load_config(str(path), environ) == load_config(str(path), {})
+
+
 def test_written_configuration_loads_unchanged(tmp_path: Path) -> None:
     config = NodeConfig(
         id="n1", data='/a "quoted" folder', peers=(Peer(**PEER),), allowed_hosts=("a", "b"), insecure=True
