@@ -140,7 +140,7 @@ def open_storage(
         on_opening(checkpoint_directory)
         if incarnation != NO_INCARNATION:
             # This must precede recovery, which truncates the undo log to match the checkpoint.
-            _check_incarnation(store, incarnation)
+            check_incarnation(store, incarnation)
         storage = _recover_storage(store, undo, ballast, heaps, on_opening)
         if incarnation != NO_INCARNATION:
             incarnation_row = (INCARNATION_KEY, append_checksum(INCARNATION_KEY, incarnation))
@@ -172,7 +172,7 @@ def _recover_storage(
     return Storage(store, undo, ballast, checkpoint.row_index, base, checkpoint.frozen)
 
 
-def _check_incarnation(store: CheckpointBackend, incarnation: bytes) -> None:
+def check_incarnation(store: CheckpointBackend, incarnation: bytes) -> None:
     """Raises Corrupt if the checkpoint belongs to another data directory.
 
     The slot numbers in a checkpoint are meaningful only for the heaps of its own data directory.

@@ -18,6 +18,7 @@ from lastgood_server.node.checkpoint.recovery import (
     HEAP_DIRECTORY,
     JOURNAL_DIRECTORY,
     UNDO_DIRECTORY,
+    check_incarnation,
     read_header,
 )
 from lastgood_server.node.checkpoint.rows import (
@@ -60,6 +61,7 @@ from lastgood_server.wal.checks import Corrupt
 from lastgood_server.wal.disk import Disk, File, read_or_empty
 from lastgood_server.wal.frame import (
     FRAME_HEADER_BYTES,
+    NO_INCARNATION,
     LogKind,
     RecordKind,
     SegmentHeader,
@@ -68,7 +70,7 @@ from lastgood_server.wal.frame import (
 )
 from lastgood_server.wal.frame import U64_PAIR as COMPACTION  # base and oldest segment
 from lastgood_server.wal.frame import U64_PAIR as ENTRY_HEADER  # index and term
-from lastgood_server.wal.segments import SUFFIX, SegmentScan, TornTail, require_full_length
+from lastgood_server.wal.segments import SUFFIX, SegmentScan, TornTail, require_full_length, require_incarnation
 from lastgood_server.wal.undo_log import UndoConfig, UndoLog
 
 HEADER_READ_BYTES = 4096
@@ -95,9 +97,18 @@ class VerifyReport(ScrubReport):
             self.configuration = configuration
 
 
-def verify(disk: Disk, directory: str, *, progress: Callable[[VerifyReport], None] | None = None) -> VerifyReport:
-    """Verifies a stopped node, and calls `progress` periodically. The caller must hold the lock on `directory`."""
-    return _Verifier(disk, Path(directory), progress).run()
+def verify(
+    disk: Disk,
+    directory: str,
+    *,
+    progress: Callable[[VerifyReport], None] | None = None,
+    incarnation: bytes = NO_INCARNATION,
+) -> VerifyReport:
+    """Verifies a stopped node, and calls `progress` periodically. The caller must hold the lock on `directory`.
+
+    `incarnation` is the data directory's random ID. Files of another incarnation count as corrupt.
+    """
+    return _Verifier(disk, Path(directory), progress, incarnation).run()
 
 
 class _LeafSummary(NamedTuple):
@@ -108,10 +119,13 @@ class _LeafSummary(NamedTuple):
 class _Verifier:
     """Verifies the journal, the checkpoint and all data that it references, and collects the errors in `report`."""
 
-    def __init__(self, disk: Disk, directory: Path, progress: Callable[[VerifyReport], None] | None) -> None:
+    def __init__(
+        self, disk: Disk, directory: Path, progress: Callable[[VerifyReport], None] | None, incarnation: bytes
+    ) -> None:
         self.disk = disk
         self.directory = directory
-        self.report = inspect_journal(disk, str(directory / JOURNAL_DIRECTORY))
+        self.report = inspect_journal(disk, str(directory / JOURNAL_DIRECTORY), incarnation)
+        self._incarnation = incarnation
         self._progress = progress
         self._store: CheckpointStore | None = None
         self._leaves: dict[int, _LeafSummary] = {}  # by leaf id
@@ -135,6 +149,8 @@ class _Verifier:
         return report
 
     def _verify_checkpoint(self, store: CheckpointStore) -> None:
+        if self._incarnation != NO_INCARNATION:
+            check_incarnation(store, self._incarnation)
         header = read_header(store)
         if header is None:
             return
@@ -307,7 +323,7 @@ class _Verifier:
         if not self.disk.exists(directory):
             self.report.damages.append(Corrupt(directory, 0, "an undo log", "no directory"))
             return
-        log = UndoLog.open(self.disk, directory, UndoConfig())
+        log = UndoLog.open(self.disk, directory, UndoConfig(), self._incarnation)
         undo_index = UndoBook(log, StateLimits())
         undo_index.blobs = blobs
         for step in undo_steps(lambda: undo_index, log, self.report, lambda _blob, _error: None):
@@ -316,14 +332,14 @@ class _Verifier:
         log.close()
 
 
-def inspect_journal(disk: Disk, directory: str) -> VerifyReport:
+def inspect_journal(disk: Disk, directory: str, incarnation: bytes = NO_INCARNATION) -> VerifyReport:
     """Verifies every frame of the journal in `directory`. A missing directory counts as an empty journal."""
     report = VerifyReport()
     if not disk.exists(directory):
         return report
     names = [name for name in disk.listdir(directory) if name.endswith(SUFFIX)]
     segments: list[tuple[File, SegmentHeader | None]] = [
-        _open_segment(disk, f"{directory}/{name}", report) for name in names
+        _open_segment(disk, f"{directory}/{name}", incarnation, report) for name in names
     ]
     expected_id: int | None = None
     for position, (file, header) in enumerate(segments):
@@ -342,11 +358,12 @@ def inspect_journal(disk: Disk, directory: str) -> VerifyReport:
     return report
 
 
-def _open_segment(disk: Disk, path: str, report: VerifyReport) -> tuple[File, SegmentHeader | None]:
+def _open_segment(disk: Disk, path: str, incarnation: bytes, report: VerifyReport) -> tuple[File, SegmentHeader | None]:
     report.journal_segments += 1
     file = disk.open(path)
     try:
         header = unpack_segment_header(file.pread(HEADER_READ_BYTES, 0), path, LogKind.JOURNAL)
+        require_incarnation(path, header, incarnation)
         require_full_length(file, header)
         return file, header
     except Corrupt as error:

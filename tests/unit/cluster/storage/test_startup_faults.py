@@ -16,6 +16,7 @@ import lmdb
 import pytest
 from click.testing import CliRunner
 
+from lastgood_server.cluster import identity
 from lastgood_server.cluster.config import NodeConfig, Peer
 from lastgood_server.cluster.storage import lost_state
 from lastgood_server.cluster.storage.node_storage import open_node
@@ -271,6 +272,42 @@ def test_directory_without_a_valid_state_is_reported(data, stage):
     with pytest.raises(FolderDamaged, match="only copy") as refusal:
         start(data, peers=())
     assert "empty" not in str(refusal.value).replace(str(data), "")
+
+
+def replace_identity(data):
+    identity.install(RealDisk(), str(data), identity.Identity("games", "n2", "ab" * identity.INCARNATION_BYTES))
+
+
+@pytest.mark.parametrize(
+    ("damage", "reported_path"),
+    [
+        pytest.param(lambda data: shutil.rmtree(data / "journal"), "journal", id="no journal"),
+        pytest.param(lambda data: [*map(Path.unlink, (data / "journal").iterdir())], "journal", id="empty journal"),
+        pytest.param(lambda data: (data / "identity").unlink(), "identity", id="no identity"),
+        pytest.param(lambda data: (data / "identity").write_bytes(b""), "identity", id="corrupt identity"),
+        pytest.param(replace_identity, "journal", id="identity of another directory"),
+    ],
+)
+def test_verify_reports_what_prevents_a_start(data, damage, reported_path):
+    damage(data)
+    result = CliRunner().invoke(cli, ["verify", str(data)])
+    assert result.exit_code == 1
+    assert f"DAMAGED {data / reported_path}" in result.stdout
+    with pytest.raises(FolderDamaged):
+        start(data)
+
+
+def test_verify_accepts_an_interrupted_first_start(data):
+    (data / "identity").rename(data / "identity.new")
+    assert CliRunner().invoke(cli, ["verify", str(data)]).exit_code == 0
+    assert_state_is_kept(data)
+
+
+def test_verify_warns_that_a_halted_node_does_not_start(data):
+    (data / "halted").write_text("a sync has failed")
+    result = CliRunner().invoke(cli, ["verify", str(data)])
+    assert result.exit_code == 0
+    assert "a sync has failed" in " ".join(result.stderr.split())
 
 
 def test_verify_reports_a_truncated_checkpoint_instead_of_crashing(data):
