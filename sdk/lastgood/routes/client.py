@@ -23,6 +23,7 @@ from lastgood.routes.key_layout import ROUTES_PREFIX, service_prefix
 from lastgood.routes.rules import BadRules, Choice, Name, Router, Rules
 from lastgood.routes.state import RouteDraft, RouteState, check_share, check_version, route_states
 from lastgood.space import Space, SyncSpace
+from lastgood.watch.outages import OutageLog
 
 if TYPE_CHECKING:
     from lastgood.store import Store
@@ -335,12 +336,15 @@ class Route:
     async def _watch_changes(self) -> None:
         """Keeps the cached rules up to date. If the new rules are unusable, this process keeps the old ones."""
         index = self.index
+        outages = OutageLog(f"the route of {self.service!r}", self._store.timing)
         while True:
             try:
                 listing = await self._store.kv.list(service_prefix(self.service), index=index)
+                outages.on_success()
                 index = listing.index
                 state = RouteDraft(self.service, listing).state
-            except LastgoodError:
+            except LastgoodError as error:
+                outages.on_failed_call(error)
                 await asyncio.sleep(WATCH_RETRY_S)
                 continue
             except BadRules as error:

@@ -8,6 +8,7 @@ from typing import Final, Protocol
 from lastgood.api.spaces import SpacesWatched, SpaceVersion, WatchSpaces
 from lastgood.errors import NoAnswer, Refused, Unavailable
 from lastgood.protocols import Client
+from lastgood.watch.outages import OutageLog
 
 DEFAULT_WAIT_S: Final = 300.0
 POLLS_PER_TIMEOUT: Final = 3  # a long poll lasts a third of the call timeout, which leaves time for a failover
@@ -45,11 +46,13 @@ async def watch(store: _Watcher, space: str | None, prefix: str | None) -> Async
     """Yields the current versions and then each new one. A prefix covers all clusters of a fleet. See `Store.watch`."""
     reported_versions: dict[str, SpaceVersion] = {}
     index: int | None = None
+    subject = f"the watch of the prefix {prefix or ''!r}" if space is None else f"the watch of {space!r}"
+    outages = OutageLog(subject, store.timing)
     while True:
         try:
             if space is None and (fleet := await store.fleet()) is not None:
                 break
-            response = await poll_for_changes(store, space, prefix, index, None)
+            response = await poll_for_changes(store, space, prefix, index, store.timing.timeout_s / POLLS_PER_TIMEOUT)
             new_versions = response.spaces
             if new_versions is None:  # the node cannot tell which spaces changed, so all of them are listed
                 new_versions = [
@@ -63,8 +66,10 @@ async def watch(store: _Watcher, space: str | None, prefix: str | None) -> Async
         except (Unavailable, NoAnswer, Refused) as error:
             if isinstance(error, Refused) and not error.retryable:
                 raise
+            outages.on_failed_call(error)
             await asyncio.sleep(RETRY_DELAY_S)
             continue
+        outages.on_success()
         index = response.index
         for version in new_versions:
             if reported_versions.get(version.name) == version:

@@ -1,12 +1,14 @@
-"""Detects addresses that belong to different clusters, as when each machine has restored its own cluster save."""
+"""Detects addresses of nodes that are cut off, and of different clusters, as when each machine has restored a save."""
 
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from http.client import InvalidURL
 from typing import NamedTuple
 
-from lastgood.api.operation import CLUSTER
+from lastgood import ClusterStatus
+from lastgood.api.operation import CLUSTER, NODE
 from lastgood_server.tools.cli.client import Client
+from lastgood_server.tools.cli.output import warn
 from lastgood_server.tools.local_secrets import Secrets
 from lastgood_server.tools.probe import PROBE_TIMEOUT_S, fetch
 
@@ -26,9 +28,9 @@ def group_by_cluster(client: Client, urls: Sequence[str]) -> dict[ClusterIdentit
     if len(urls) < 2:
         return {}
     with ThreadPoolExecutor(len(urls)) as threads:
-        identities = list(threads.map(lambda url: _fetch_identity(client, url), urls))
+        identities = list(threads.map(lambda url: _identify(client, url), urls))
     urls_by_cluster: dict[ClusterIdentity, list[str]] = {}
-    for url, identity in zip(urls, identities, strict=True):
+    for url, (identity, _) in zip(urls, identities, strict=True):
         if identity is not None:
             urls_by_cluster.setdefault(identity, []).append(url)
     return urls_by_cluster
@@ -51,12 +53,36 @@ def different_clusters_text(urls_by_cluster: dict[ClusterIdentity, list[str]], *
     )
 
 
-def _fetch_identity(client: Client, url: str) -> ClusterIdentity | None:
-    """Returns None if the node does not respond or has not joined a cluster yet. No token is sent."""
+def warn_of_isolated_endpoints(client: Client, cluster: ClusterStatus) -> None:
+    """Names the endpoints whose nodes are running, although the leader cannot reach them or has removed them."""
+    reachable_nodes = [node for node in cluster.nodes if node.reachable]
+    reachable_urls = {url for node in reachable_nodes for url in (node.http, node.client_url)}
+    urls = [url for url in dict.fromkeys(client.endpoints) if url not in reachable_urls]
+    if cluster.leader is None or len(client.endpoints) < 2 or not urls:
+        return
+    with ThreadPoolExecutor(len(urls)) as threads:
+        identities = list(threads.map(lambda url: _identify(client, url), urls))
+    for url, (identity, node_id) in zip(urls, identities, strict=True):
+        if identity is None or identity.key != cluster.identity.partition(" ")[0]:
+            continue
+        if all(node.id != node_id for node in cluster.nodes):
+            warn(f"{node_id} at {url} is running, but is no longer a member; remove it from the endpoints")
+        elif all(node.id != node_id for node in reachable_nodes):
+            warn(f"{node_id} at {url} is running, but is cut off from the leader {cluster.leader}")
+
+
+def _identify(client: Client, url: str) -> tuple[ClusterIdentity | None, str]:
+    """Returns a node's cluster and ID. The cluster is None if the node does not respond or has not joined one yet.
+
+    No token is sent.
+    """
     timeout_s = min(client.timeout_s, PROBE_TIMEOUT_S)
     try:
         response = fetch(url, "/healthz", trust=Secrets(client.cacert), timeout_s=timeout_s, headers={CLUSTER: "?"})
     except ValueError, InvalidURL:  # The cluster reports an invalid address of a new member.
-        return None
-    fields = [] if response is None else response.headers.get(CLUSTER, "").split(" ", 3)
-    return ClusterIdentity(*fields) if len(fields) == len(ClusterIdentity._fields) else None
+        return None, ""
+    if response is None:
+        return None, ""
+    fields = response.headers.get(CLUSTER, "").split(" ", 3)
+    node_id, _, _ = response.headers.get(NODE, "").partition(" ")
+    return ClusterIdentity(*fields) if len(fields) == len(ClusterIdentity._fields) else None, node_id
