@@ -37,8 +37,8 @@ def recall_that_drops_a_snapshot() -> Replay:
 def record_effects(record: Path) -> None:
     replays = {"recall": recall_that_drops_a_snapshot()}
     for seed in range(LOG_COUNT):
-        log = RandomLog(seed, LEVEL)
-        log.rng = CompressibleRandom(seed)
-        replays |= {f"random {seed}": log.fill(200), f"idle {seed}": IdleLog(seed, LEVEL).fill(300)}
+        random_log, idle_log = RandomLog(seed, LEVEL), IdleLog(seed, LEVEL)
+        random_log.rng = idle_log.rng = CompressibleRandom(seed)
+        replays |= {f"random {seed}": random_log.fill(200), f"idle {seed}": idle_log.fill(300)}
     logs = {name: list(zip(replay.raws, replay.effects, strict=True)) for name, replay in replays.items()}
     (record / EFFECTS_FILE).write_bytes(lzma.compress(msgspec.msgpack.encode(logs)))
