@@ -80,7 +80,7 @@ def test_rolling_upgrade_preserves_data_and_concurrent_writes(tmp_path: Path) ->
             finally:
                 writer.terminate()
             written = len(writer.stdout.readlines())
-        assert "rolled back              2" in said, said
+        assert "2 spaces rolled back" in said, said
         for node in new.nodes:
             asyncio.run(compare(node.http, facts))
         with lastgood.sync.connect(endpoints) as store:

@@ -181,4 +181,4 @@ def test_suggested_commands_work_verbatim(lastgood_cluster, tmp_path):
     lastgood_cluster.start()
     assert done.returncode == 0, done.stderr
     assert "\nann/gold: 20 → -5\n" in done.stdout
-    assert done.stdout.rindex('"gold": 20') > done.stdout.index("left snapshot")
+    assert done.stdout.rindex('"gold": 20') > done.stdout.index("undo it: ")

@@ -219,8 +219,8 @@ def agree(seen, looked, carried, victim, senders, victim_log):
     assert first["done_bytes"] <= row["done_bytes"] <= end["done_bytes"]
     assert {**row, "endpoint": None}.keys() == {*first, "endpoint"}
     assert row["id"] == end["id"] and (row["eta_s"] is not None or row["state"] == "done")
-    line = next(line for line in text.splitlines() if " in " in line)
-    assert re.search(r"install +in +n[123] +\w+ +(raw|lz4|zstd) +[0-9.]+ MiB +[0-9.]+ MiB .* [0-9.]+ [KM]?i?B/s", line)
+    summary = r"(running +n. ← n., [0-9.]+ MiB of [0-9.]+ MiB.*, [0-9.]+ [KM]?i?B/s|done +n. ← n., [0-9.]+ MiB)"
+    assert re.search(summary, text), text
 
 
 def says_that_it_installs(node):
