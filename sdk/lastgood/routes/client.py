@@ -59,7 +59,7 @@ class Routes:
     False
     """
 
-    def __init__(self, store: Store) -> None:
+    def __init__(self, store: "Store") -> None:
         self._store = store
 
     async def get(self, service: str) -> RouteState:
@@ -142,7 +142,7 @@ class Routes:
 
         return await self._change(service, plan_steps, reason)
 
-    async def list(self) -> list[RouteState]:
+    async def list(self) -> "list[RouteState]":
         """Lists the routes of all services, in order of their names."""
         return [*route_states(await self._store.kv.list(ROUTES_PREFIX))]
 
@@ -246,7 +246,7 @@ class Route:
     (True, None)
     """
 
-    def __init__(self, store: Store, service: str, found: Found) -> None:
+    def __init__(self, store: "Store", service: str, found: Found) -> None:
         """Creates the route from `found`, the listing of its keys.
 
         Raises NotFound if the route was never started, and Conflict if this SDK does not support its rules.
