@@ -41,7 +41,7 @@ packages=$(apt-cache depends --recurse --no-{recommends,suggests,conflicts,break
 mkdir -p "$engine"/usr/local/{bin,lib}
 ln -s "$python" "$engine/usr/local/bin/python3"
 cp "$python_prefix/bin/$python" "$engine/usr/local/bin"
-find "$python_prefix/lib" -maxdepth 1 -name "*$python*" -exec cp -at "$engine/usr/local/lib" {} +
+find "$python_prefix/lib" -maxdepth 1 \( -name "$python" -o -name '*.so*' \) -exec cp -at "$engine/usr/local/lib" {} +
 tar -C "$engine" --exclude={site-packages,test} -rf "$engine/base.tar" usr/local
 docker import -c 'ENV PATH=/usr/local/bin:/usr/bin LD_LIBRARY_PATH=/usr/local/lib' "$engine/base.tar" lastgood-base >/dev/null
 docker build --quiet --network none --build-arg BASE=lastgood-base -t lastgood:0.13.0 .
