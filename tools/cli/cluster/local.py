@@ -447,7 +447,9 @@ def _run_in_foreground(clusters: list[LocalCluster], stop_requested: threading.E
     It also returns when no node is left, for example after `lastgood down` in another terminal.
     """
     running_nodes = [_node_label(cluster, node, clusters) for cluster in clusters for node in cluster.ids]
-    while running_nodes and not stop_requested.wait(0.5):
+    # `Event.wait` briefly holds the lock that `set` needs, so a signal handler that interrupted it would deadlock.
+    while running_nodes and not stop_requested.is_set():
+        time.sleep(0.2)
         previous_nodes = running_nodes
         running_nodes = [_node_label(cluster, node, clusters) for cluster in clusters for node in cluster.running()]
         for node in set(previous_nodes) - set(running_nodes):
