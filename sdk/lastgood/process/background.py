@@ -5,6 +5,19 @@ from collections.abc import Coroutine
 from typing import Any
 
 
+async def shielded[T](future: asyncio.Future[T]) -> T:
+    """Returns the result of `future`, which continues if this call is cancelled.
+
+    `asyncio.shield` would log its later exception with a traceback, even if the future's owner handles it.
+    """
+    try:
+        if not future.done():
+            await asyncio.wait([future])
+        return future.result()
+    finally:
+        del future  # avoids a reference cycle, because its error refers to this frame
+
+
 class BackgroundTasks:
     """Owns a client's background tasks, and gives them a grace period to finish when the client closes."""
 
@@ -20,7 +33,7 @@ class BackgroundTasks:
 
     async def wait_for[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Runs `work` and returns its result. The work continues if this call is cancelled."""
-        return await asyncio.shield(self.start(work))
+        return await shielded(self.start(work))
 
     async def close(self, timeout_s: float) -> None:
         """Waits up to `timeout_s` for the tasks, and cancels those that have not finished."""
