@@ -6,6 +6,7 @@ A class without excluded fields, including those of nested types, is its own mir
 import dataclasses
 import typing
 from collections.abc import Callable, Collection
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final, Union
 
@@ -99,10 +100,10 @@ class MirrorBuilder:
         if not mirrored_members:
             return Mirror(union)
         for member, _ in mirrored_members:
-            if not has_fields(class_of(member)):
-                raise Unsavable(f"{union!r}: exclusions inside a union work for its classes, not for {member!r}")
+            if not has_fields(class_of(member)) and class_of(member) not in (*SEQUENCES, dict):
+                raise Unsavable(f"{union!r}: exclusions inside a union do not work for {member!r}")
         to_mirror_by_class = {class_of(member): mirror.to_mirror for member, mirror in mirrored_members}
-        from_mirror_by_class = {mirror.saved_type: mirror.from_mirror for _, mirror in mirrored_members}
+        from_mirror_by_class = {class_of(mirror.saved_type): mirror.from_mirror for _, mirror in mirrored_members}
         saved_type: Any = Union[tuple(mirror.saved_type for mirror in mirrors)]  # noqa: UP007
         return Mirror(saved_type, _dispatch_by_class(to_mirror_by_class), _dispatch_by_class(from_mirror_by_class))
 
@@ -138,6 +139,19 @@ class MirrorBuilder:
         self._unfinished_classes.remove(declared_type)
         self._mirrors_by_class[declared_type] = mirror
         return mirror
+
+
+def build_mirror(declared_type: Any, excluded: Collection[str]) -> tuple[MirrorBuilder, Mirror]:
+    """Returns the mirror of a type, and its builder. Raises like `mirror_of`."""
+    builder = MirrorBuilder(excluded)
+    try:
+        return builder, builder.mirror_of(declared_type)
+    except Unsavable:
+        # States of this type may be stored, if the obstacle is within an alias or a generic class.
+        with suppress(ValueError, Unsavable):
+            builder = MirrorBuilder(excluded, resolves_types=False)
+            return builder, builder.mirror_of(declared_type)
+        raise
 
 
 class _Field(typing.NamedTuple):

@@ -26,7 +26,7 @@ from lastgood.memento.frame import (
     Unsavable,
     check_name_and_versions,
 )
-from lastgood.memento.mirrors import MirrorBuilder, has_fields
+from lastgood.memento.mirrors import MirrorBuilder, build_mirror, has_fields
 from lastgood.memento.proving import RoundTripProof, build_proof, prove_round_trip
 from lastgood.memento.schema import FieldRenamer, describe_type, reject_bytes_fields
 from lastgood.names import ensure_list
@@ -188,9 +188,8 @@ class _TypedCodec[S](VersionedCodec):
         self.kind: Any = kind
         self._checked = checked
         self._excluded = frozenset(ensure_list(exclude))
-        self._mirrors = MirrorBuilder(self._excluded)
         try:
-            self._mirror = self._mirrors.mirror_of(kind)
+            self._mirrors, self._mirror = build_mirror(kind, self._excluded)
             self._root = root = describe_type(self._mirror.saved_type, self.name)
         except RecursionError:
             if problem := explain_recursive_alias(kind):

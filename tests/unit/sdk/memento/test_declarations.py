@@ -63,6 +63,7 @@ Captain = NewType("Captain", Player)
         (Swapped[Player, str], {"ann": Player(2)}, "Player.lock"),
         (list[MaybeSeat | int], [Player(2), None, 3], "Player.lock"),
         (list[Box[Player] | None], [Box(Player(2)), None], "Player.lock"),
+        (list[Players | None], [{"ann": Player(2)}, None], "Player.lock"),
         (Page[Box[Seat]], Page([Box(Player(2))]), "Player.lock"),
         (Team, Team([Player(2)]), "Player.lock"),
         (list[Captain], [Player(2)], "Player.lock"),
@@ -74,6 +75,21 @@ def test_state_is_loaded_as_it_was_saved(codec_class, kind, state, exclude):
     memento = codec.pack(state)
     assert codec.unpack(memento) == state
     assert decode_as_saved(memento, codec) == state
+
+
+@dataclass
+class Node:
+    children: Children
+    cache: int = 0
+
+
+type Children = list[Node]
+
+
+def test_class_that_contains_itself_through_an_alias_keeps_its_stored_form():
+    """Release 0.12.0 excluded the field only outside the alias."""
+    codec = StructCodec(Node, version=1, exclude="Node.cache")
+    assert codec.unpack(codec.pack(Node([Node([], 2)], 1))) == Node([Node([], 2)])
 
 
 def test_generic_struct_needs_no_codec():
