@@ -14,6 +14,7 @@ import time
 import urllib.request
 from contextlib import contextmanager
 from pathlib import Path
+from urllib.error import HTTPError
 
 import lastgood
 from lastgood_server.chaos.machines.namespaces import set_up_namespaces
@@ -129,6 +130,9 @@ class World:
         try:
             with urllib.request.urlopen(url, timeout=5) as answer:
                 rows = [row for row in json.load(answer) if row["direction"] == "in"]
+        except HTTPError as error:
+            error.close()
+            return None
         except OSError:
             return None
         return rows[0] if rows else None

@@ -4,15 +4,13 @@ import re
 import sys
 from contextlib import suppress
 from functools import partial
-from http.client import HTTPException
 from pathlib import Path
-from urllib.request import urlopen
 
 import pytest
 
 import lastgood
 from lastgood_server.tools.local import LocalClusterError
-from lastgood_server.tools.probe import wait_until
+from lastgood_server.tools.probe import fetch, wait_until
 from tests.waiting import until
 
 pytestmark = pytest.mark.cluster
@@ -75,9 +73,8 @@ def test_request_that_halts_every_node_can_be_skipped(started) -> None:
         cluster.start()
 
     def has_applied_all(url: str) -> bool:
-        with suppress(OSError, HTTPException), urlopen(f"{url}/v1/spaces/room/data", timeout=2):
-            return True
-        return False
+        response = fetch(url, "/v1/spaces/room/data", timeout_s=2)
+        return response is not None and response.status == 200
 
     with lastgood.sync.connect(cluster.endpoints) as store:
         for name in ("poison", "room"):
