@@ -14,6 +14,7 @@ from lastgood.hotswap.job_thread import JobResult
 from lastgood.hotswap.loading import Code
 from lastgood.hotswap.state_sync import WayBack
 from lastgood.hotswap.swap_machine import StepFailed
+from lastgood.process.background import shielded
 
 CLOSE_TIMEOUT_S: Final = 5.0
 Guard = AbstractAsyncContextManager[Any]
@@ -199,7 +200,7 @@ class Host(BaseHost[Guard]):
     async def _run_shielded[T](self, work: Coroutine[Any, Any, T]) -> T:
         task = asyncio.ensure_future(work)
         try:
-            return await asyncio.shield(task)
+            return await shielded(task)
         except asyncio.CancelledError:
             while not task.done():
                 with suppress(asyncio.CancelledError):
