@@ -380,7 +380,7 @@ def _refuse_old_level(cluster: LocalCluster) -> None:
     if level < SERVING_LEVEL and releases - {None, RELEASE}:
         raise Failure(
             f"the nodes in {cluster.folder} are running at feature level {level}, but {OLD_LEVEL_REMEDIES}. "
-            "To do the latter, run `lastgood down` and then `lastgood up`"
+            "To do the latter, remove any level_max from each node.toml, and run `lastgood down` and then `lastgood up`"
         )
 
 
