@@ -2,6 +2,7 @@
 
 import gc
 import os
+import sys
 from contextlib import ExitStack, contextmanager
 from inspect import unwrap
 from unittest.mock import patch
@@ -56,3 +57,11 @@ def freeze_existing_objects(initialized_hypothesis):
     """Simulated nodes collect garbage at every restart, which would otherwise scan all objects of earlier files."""
     gc.collect()
     gc.freeze()
+
+
+@pytest.fixture(scope="module", autouse=True)
+def close_archives():
+    yield
+    archives = sys.modules.get("tests.archives")  # importing it would load the server, which the SDK's tests may lack
+    while archives and archives.CONNECTIONS:
+        archives.CONNECTIONS.pop().close()

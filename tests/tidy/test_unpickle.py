@@ -37,8 +37,8 @@ def runs_foreign_bytes(source: str) -> list[str]:
 
 
 # The first runs the library's own file, whose hash was compared before: tests/unit/cluster/consensus/test_guard.py. The
-# second has YAML taken apart into text, and makes no objects of it: test_yaml_is_parsed_without_constructing_objects.
-ALLOWED = {"cluster/consensus/guard.py": 1, "tools/desired.py": 1}
+# others have YAML taken apart into text, and make no objects of it: test_yaml_is_parsed_without_constructing_objects.
+ALLOWED = {"cluster/consensus/guard.py": 1, "tools/desired.py": 1, "tools/json_nodes.py": 1}
 
 
 def test_no_module_can_unpickle() -> None:
@@ -46,12 +46,19 @@ def test_no_module_can_unpickle() -> None:
     assert {name: len(ways) for name, ways in found.items() if ways} == ALLOWED, found
 
 
-def test_yaml_is_parsed_without_constructing_objects() -> None:
-    tree = ast.parse((ROOT / "tools/desired.py").read_text(encoding="utf-8"))
+@pytest.mark.parametrize(
+    ("path", "names"),
+    [
+        ("tools/desired.py", "compose_all SafeLoader Node ScalarNode SequenceNode YAMLError MarkedYAMLError"),
+        ("tools/json_nodes.py", "Mark Node ScalarNode SequenceNode MappingNode"),
+    ],
+)
+def test_yaml_is_parsed_without_constructing_objects(path: str, names: str) -> None:
+    tree = ast.parse((ROOT / path).read_text(encoding="utf-8"))
     used = {
         node.attr for node in ast.walk(tree) if isinstance(node, ast.Attribute) and ast.unparse(node.value) == "yaml"
     }
-    assert used == {"compose_all", "SafeLoader", "Node", "ScalarNode", "SequenceNode", "YAMLError", "MarkedYAMLError"}
+    assert used == set(names.split())
 
 
 def test_check_detects_each_unsafe_deserializer() -> None:

@@ -11,11 +11,10 @@ from lastgood_server.cluster.archive.sample_sweep import SampleSweep
 from lastgood_server.cluster.archive.sweep import Sweep
 from lastgood_server.node.archive.gaps import GapKind
 from lastgood_server.node.archive.runs import ChangesDatabase
-from lastgood_server.node.archive.worker import Archive
 from lastgood_server.node.log.commands import CreateSpaceOp, Tx
 from lastgood_server.node.log.levels import LEVEL
 from lastgood_server.node.log.results import Refusal
-from lastgood_server.wal.disk import RealDisk
+from tests.archives import open_archive
 from tests.unit.node.rig import Rig
 
 HOUR_MS = 3_600_000
@@ -65,7 +64,7 @@ class World:
 
     def open(self) -> None:
         """As after a start of the node."""
-        self.archive = Archive(RealDisk(), str(self.folder))
+        self.archive = open_archive(self.folder)
         self.archivist = Archivist(
             member="n1", machine=self.rig.machine, undo=self.rig.undo, archive=self.archive, bytes_max=None,
             disks=SimpleNamespace(local_disk=self.disk), threads=Inline(), post=lambda work: work(), now=lambda: 0.0,

@@ -27,9 +27,9 @@ from lastgood_server.cluster.service.reading.data import DataReads
 from lastgood_server.cluster.service.reading.metadata import MetadataReads
 from lastgood_server.cluster.service.reading.reads import Reads
 from lastgood_server.node.archive.sampling import SAMPLE_INTERVAL_MS_MAX
-from lastgood_server.node.archive.worker import Archive
 from lastgood_server.node.log.commands import CreateSpaceOp, DeleteSpaceOp, Tx
 from lastgood_server.wal.disk import RealDisk
+from tests.archives import open_archive
 from tests.unit.cluster.archive.archiving import HOUR_MS, Inline, digest, give_up_gaps
 from tests.unit.cluster.service.parts import built
 from tests.unit.node.rig import Rig
@@ -79,7 +79,7 @@ class Node:
 
     def start(self) -> None:
         service, self.machine = self.service, Machine(self.service.rig.machine)
-        self.archive = Archive(RealDisk(), str(self.folder))
+        self.archive = open_archive(self.folder)
         self.archivist = Archivist(
             member=self.name, machine=self.machine, undo=service.rig.undo, archive=self.archive,
             bytes_max=service.day.archive_bytes,
