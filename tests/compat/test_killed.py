@@ -103,7 +103,7 @@ def test_two_nodes_replay_and_serve_before_the_third_returns(release: str, tmp_p
 
 
 @pytest.mark.parametrize("release", slow_except(["0.1.0"], VERSIONS))
-def test_one_node_is_recovered(release: str, tmp_path: Path) -> None:
+def test_one_node_is_recovered(release: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def contents(state: dict[str, Any]) -> dict[str, Any]:
         return {
             name: (space["sha256"], [(each["id"], each["sha256"]) for each in space["snapshots"]])
@@ -116,6 +116,9 @@ def test_one_node_is_recovered(release: str, tmp_path: Path) -> None:
             copy = shutil.copytree(node.data, tmp_path / node.id)
             last_indexes[node.id] = inspect_survivor(real_system(), str(copy)).last_index
         survivor = cluster.node(max(last_indexes, key=last_indexes.__getitem__))
+        # The command must continue from the kill too, or the deadline of the open update would have passed.
+        recovered_at_ms = round((read_facts(RECORDS[release], FILE)["killed_at"] + 60) * 1_000)
+        monkeypatch.setattr("lastgood_server.cluster.system.wall_ms", lambda: recovered_at_ms)
         output = User(cluster, tmp_path).run("recover", survivor.data, "--as", "second", "--yes")
         assert not any(f"level_max = {level} " in output.replace(".", " ") for level in range(SERVING_LEVEL))
         set_cluster(cluster, survivor.id, "second")
