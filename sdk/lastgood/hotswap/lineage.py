@@ -72,7 +72,7 @@ class Lineage(msgspec.Struct, frozen=True, array_like=True):
     had_migration_count: bool = False
     """Whether a host has saved the state with the field `migrations_applied`."""
     doubt: str = ""
-    """Why `shape` may be wrong. It is reported when `migrate` is next run or skipped."""
+    """Why `shape` may be wrong. The next `migrate` is refused unless it mentions `last_run`."""
     payload_crc: int | None = None
     """Checksum of the state as older code saved it, which reveals edits by other clients. Set only within a note."""
 

@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from lastgood.hotswap.lineage import NAME_CHARS_MAX, NO_POSITION, VERSIONS_MAX, Lineage, VersionIdentity, digest
+from lastgood.memento import Incompatible
 
 NUMBERED_NAME: Final = re.compile(r"(?P<prefix>\D*)(?P<numbers>\d{1,18}(?:[._-]\d{1,18})*)")
 MENTIONED_DIGESTS_MAX: Final = 32  # the number of digests in `Lineage.mentioned_digests`
@@ -85,9 +86,19 @@ class Attempt(NamedTuple):
 
 
 def plan_takeover(saved: Lineage, incoming: IncomingVersion) -> list[Attempt]:
-    """Returns the ways to take over a state. Each is tried only if the version rejects the result of the previous."""
+    """Returns the ways to take over a state. Each is tried only if the version rejects the result of the previous.
+
+    Raises Incompatible if an earlier version left a doubt that the incoming `migrate` does not address.
+    """
     saved = _fill_missing_fields(saved)
     position = saved.position_of(incoming.identity)
+    if saved.doubt and incoming.has_migrate and saved.last_run not in incoming.identity.strings:
+        if incoming.may_migrate and position != saved.last_run_position:
+            raise Incompatible(
+                f"{incoming.version} could repeat or miss a migration, because {saved.doubt}. Check which shape the "
+                f"state has, and make migrate handle it and mention {saved.last_run!r}, the version that ran last"
+            )
+        return _list_attempts(saved, incoming._replace(may_migrate=False), position)  # the doubt stays
     if position is None and not saved.doubt and _is_order_unknown(saved, incoming):
         last_migrator = saved.migrated_by or "the version that last migrated the state"
         saved = replace(

@@ -4,6 +4,7 @@ import pytest
 
 from lastgood.hotswap.lineage import VERSIONS_MAX, Lineage, identify_version
 from lastgood.hotswap.takeover import Attempt, IncomingVersion, first_lineage, plan_takeover, unrecorded_lineage
+from lastgood.memento import Incompatible
 
 # A version is written as NAME, or as NAME(A,B) if it has a `migrate` that mentions A and B. Suffixes:
 #   !  its codec drops fields, or its `migrate` changes the state
@@ -29,7 +30,7 @@ SEQUENCES = {
     "numbers are compared as numbers": ("v10(v9) v9 v11(v9)", ("v10", "v10")),
     "hotfix of the older version": ("v1 v2(v1) v1 v1.1 v3(v1)", ("v2", "v2")),
     "newer version without migrate after a downgrade": ("v1 v2(v1) v1 v3 v4(v3)", ("v3", "v3")),
-    "unordered version without migrate after a downgrade": ("a b(a) a c d(a)", ("c", "b")),
+    "unordered version without migrate after a downgrade": ("a b(a) a c d(a,c)", ("c", "b")),
     "migration down": ("v1(v2) v2(v1) v1(v2)", ("v2", "v2")),
     "upgrade after a migration down": ("v1(v2) v2(v1) v1(v2) v2(v1)", ("v1", "v1")),
     "migration down by a new version": ("v2(v1) v1(v2) v3(v1)", ("v1", "v1")),
@@ -97,3 +98,14 @@ def test_version_sequence_yields_the_expected_origin_and_warning(
     is_uncertain = expected is not None and expected[0] != expected[1]
     is_unordered = sequence == "beta(alpha) alpha gamma(alpha)"
     assert (attempt.warning is not None) == (is_uncertain or is_unordered)
+
+
+@pytest.mark.parametrize("sequence", ["v1 v2(v1) fix v3(v1)", "v1 v2(v1) fix fix v3(v1)", "v1 v2(v1) fix v2(v1)"])
+def test_doubt_of_an_earlier_version_refuses_migrate(sequence: str) -> None:
+    with pytest.raises(Incompatible, match="mention 'fix', the version that ran last"):
+        last_attempt(sequence)
+
+
+@pytest.mark.parametrize("sequence", ["v1 v2(v1) fix v3(v1,fix)", "9f3a() c41e() 07bd() e5d2()"])
+def test_migrate_runs_if_it_mentions_the_last_version_or_only_its_own_order_is_unknown(sequence: str) -> None:
+    assert last_attempt(sequence).origin is not None
