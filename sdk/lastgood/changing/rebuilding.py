@@ -77,7 +77,8 @@ class Rebuilder:
         form = saved_form(model)
         if self.encoded_bytes is not None:
             origin = self.origins.objects.get(id(model))
-            self.encoded_bytes.add_model(model, form, origin.stored if origin else {}, path)
+            _, stored_root = self.origins.json_values.get(id(model), (None, None))
+            self.encoded_bytes.add_model(model, form, origin.stored if origin else {"root": stored_root}, path)
         if isinstance(form, dict) and not model.__pydantic_root_model__:
             return self._rebuild_object(model, form, path)
         return self.rebuild(form, path)

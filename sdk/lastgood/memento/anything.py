@@ -22,6 +22,7 @@ from lastgood.memento.declarations import explain_recursive_alias
 from lastgood.memento.defaults import DefaultsFiller
 from lastgood.memento.frame import DamagedMemento, Incompatible, Kind, Memento, Unsavable
 from lastgood.memento.mirrors import has_fields, is_model
+from lastgood.memento.model_bytes import reject_ambiguous_bytes
 from lastgood.memento.model_validation import load_model
 from lastgood.memento.plain import NO_SCHEMA, pack_plain, unpack_plain
 from lastgood.memento.protobuf import ProtobufCodec
@@ -100,13 +101,15 @@ def unpack_anything(memento: Memento, kind: Any = None) -> Any:
         defaults = _defaults_of(kind)
         defaults.complete_pydantic_dataclasses(value)
         defaults.fill(value)  # no codec does this when an object in a dict or list is saved again
-        return value
     except msgspec.ValidationError as error:
         raise Incompatible(f"{error}: the state was saved as {memento.schema!r} version {memento.version}") from error
     except (msgspec.DecodeError, ValueError, RecursionError) as error:
         if isinstance(error, RecursionError) and (problem := explain_recursive_alias(kind)):
             raise TypeError(problem) from None
         raise DamagedMemento(f"{memento.schema}: the payload can't be read: {error}") from error
+    if memento.kind is Kind.JSON:
+        reject_ambiguous_bytes(value, kind, memento)
+    return value
 
 
 def decode_exact_state(memento: Memento) -> Any:

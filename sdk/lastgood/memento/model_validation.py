@@ -13,7 +13,7 @@ from typing import Any, Final
 from lastgood.memento.diagnostics import find_differences
 from lastgood.memento.frame import Unsavable
 from lastgood.memento.mirrors import is_model
-from lastgood.memento.model_warnings import warn_of_bytes, warn_of_rounding, warn_of_two_names
+from lastgood.memento.model_warnings import warn_of_rounding, warn_of_two_names
 from lastgood.memento.models import PLAIN_TYPES, accepted_names, has_validators, leaves, saved_form, to_plain
 
 VALIDATION_INTERVAL_MAX: Final = timedelta(minutes=1)  # the clock advances less than this between two validations
@@ -32,8 +32,7 @@ def dump_model(model: Any) -> Any:
     """Returns a model as plain values. Raises Unsavable if it would be loaded differently, and TypeError."""
     if not is_model(type(model)):
         raise TypeError(f"{type(model).__qualname__} cannot be serialized")
-    validated, data = _validate(model)
-    warn_of_bytes(validated, data)
+    _, data = _validate(model)
     return data
 
 

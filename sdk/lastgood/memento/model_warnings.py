@@ -2,14 +2,11 @@
 
 import logging
 from decimal import Decimal
-from gc import get_referents
 from typing import Any, Final
-
-import msgspec
 
 from lastgood.memento.diagnostics import children, find_differences
 from lastgood.memento.mirrors import is_model
-from lastgood.memento.models import PLAIN_TYPES, accepted_names, has_alternative_names, leaves, to_plain
+from lastgood.memento.models import accepted_names, has_alternative_names
 from lastgood.memento.schema import report_two_names
 from lastgood.once import is_first_time
 
@@ -43,28 +40,6 @@ def warn_of_two_names(model: Any, data: Any) -> None:
             pending += [(child, stored.get(step[1:])) for step, child in children(value)]
 
 
-def warn_of_bytes(model: Any, data: Any) -> None:
-    """Warns of fields whose bytes would change in an export and import. `data` is the model as plain values."""
-    pending = [model] if _holds_bytes(data) else []
-    while pending:
-        owner = pending.pop()
-        cls = type(owner)
-        for step, value in children(owner):
-            name = step[1:]
-            items = list(leaves(value))
-            pending += [item for item in items if type(item) not in PLAIN_TYPES and is_model(type(item))]
-            has_bytes = any(map(_is_or_has_bytes, items))
-            if has_bytes and is_first_time("bytes in JSON", cls, name) and not _survives_json(owner, name):
-                _log.warning(
-                    "%s.%s holds bytes, which JSON represents as base64 text, so the field would be loaded with a "
-                    "different value after an export and import. Declare it as bytes, and set "
-                    'val_json_bytes="base64" and ser_json_bytes="base64" in the model_config of %s',
-                    cls.__name__,
-                    name,
-                    cls.__name__,
-                )
-
-
 def warn_of_rounding(model: Any, loaded: Any, name: str) -> None:
     """Warns if a field's type has rounded a number, which the save cannot distinguish from a validator's change."""
     cls = type(model)
@@ -78,27 +53,3 @@ def warn_of_rounding(model: Any, loaded: Any, name: str) -> None:
                 difference.loaded,
                 difference.saved,
             )
-
-
-def _holds_bytes(data: Any) -> bool:
-    layer = [data]
-    while layer:
-        if not {bytes, bytearray}.isdisjoint(map(type, layer)):
-            return True
-        layer = get_referents(*[value for value in layer if type(value) in _CONTAINER_TYPES])
-    return False
-
-
-def _is_or_has_bytes(value: Any) -> bool:
-    """Looks into a dataclass, to which the configuration of the enclosing model applies. Empty bytes never change."""
-    if isinstance(value, bytes | bytearray):
-        return bool(value)
-    return hasattr(value, "__dataclass_fields__") and _holds_bytes(to_plain(value))
-
-
-def _survives_json(model: Any, name: str) -> bool:
-    try:
-        exported = msgspec.json.decode(msgspec.json.encode(to_plain(model), enc_hook=str))
-        return bool(getattr(type(model).model_validate(exported, strict=False), name) == getattr(model, name))
-    except Exception:  # the model's own validators may raise anything, which must not fail the save
-        return False

@@ -111,6 +111,10 @@ def alternative_names(cls: Any) -> dict[str, str]:
 @lru_cache(maxsize=256)
 def models_within(declared_type: Any) -> list[Any]:
     """Returns the model classes that a type is or contains, at any depth."""
+    return [hint for hint in types_within(declared_type) if isinstance(hint, type) and is_model(hint)]
+
+
+def types_within(declared_type: Any) -> list[Any]:
     visited: dict[int, Any] = {}
     pending = [declared_type]
     while pending:
@@ -120,13 +124,13 @@ def models_within(declared_type: Any) -> list[Any]:
         visited[id(hint)] = hint
         pending += typing.get_args(hint)
         if not isinstance(hint, type):
-            pending.append(getattr(hint, "__value__", None))  # a type alias
+            pending += [getattr(hint, "__value__", None), getattr(hint, "__supertype__", None)]  # an alias or NewType
         elif is_model(hint):
             pending += [field.annotation for field in typing.cast(Any, hint).model_fields.values()]
         elif dataclasses.is_dataclass(hint) or hasattr(hint, "__required_keys__"):
             with suppress(NameError):
                 pending += typing.get_type_hints(hint).values()
-    return [hint for hint in visited.values() if isinstance(hint, type) and is_model(hint)]
+    return list(visited.values())
 
 
 @lru_cache(maxsize=256)
