@@ -15,7 +15,7 @@ const shellQuote = (text) => `'${text.replaceAll("'", "'\\''")}'`;
 /** The same command that `lastgood changed --fields` suggests. */
 function RepairSuggestion({ comparison: { by, before, last, deleted }, prefix }) {
   const name = `fix-${before.slice(0, 19).replace(/[-:]/g, "").replace("T", "-")}`;
-  const options = [`--prefix ${shellQuote(prefix)}`, `--since ${before}`, last && `--until ${last}`,
+  const options = [prefix ? `--prefix ${shellQuote(prefix)}` : "--all", `--since ${before}`, last && `--until ${last}`,
     deleted === 0 && "--ignore-deleted", "--exact-steps", "--run 'python3 fix.py'", "--dry-run"];
   return html`<p>A repair keeps all valid changes. Write <code>fix.py</code> as <code>lastgood repair --help</code>${" "}
       describes, and preview it:</p>

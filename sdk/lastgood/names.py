@@ -63,6 +63,16 @@ def check_seconds(**arguments: float) -> None:
             raise TypeError(f"{name} must be a number of seconds, got {value!r:.80}")
 
 
+def check_prefix(prefix: str | None, allows_all: bool, noun: str = "space") -> str | None:
+    """Returns the prefix of a destructive call, which is empty if only `all=True` was passed.
+
+    Raises ValueError for an empty prefix without it, which is usually a variable that was not set.
+    """
+    if prefix == "" and not allows_all:
+        raise ValueError(f"an empty prefix selects every {noun}; pass all=True if that is intended")
+    return "" if prefix is None and allows_all else prefix
+
+
 def is_space_name(name: str) -> bool:
     return SPACE_NAME.match(name) is not None
 

@@ -115,7 +115,8 @@ async def take_back(store: ReleaseClient, service: str, reason: str) -> TakenBac
     if not draft.completed_updates:
         message = f"route {service!r} was changed since its last release, or had none: there is nothing to roll back"
         if space_prefix is not None:
-            command = f"lastgood rollback --prefix {shlex.quote(space_prefix)} --keep-new --update VERSION"
+            selection = f"--prefix {shlex.quote(space_prefix)}" if space_prefix else "--all"
+            command = f"lastgood rollback {selection} --keep-new --update VERSION"
             message += f". `{command}` undoes what was written since the release of a version"
         raise Conflict(message)
     *earlier_updates, newest_update = draft.completed_updates

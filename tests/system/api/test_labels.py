@@ -24,7 +24,7 @@ def test_imports_do_not_evict_labelled_snapshots(user: User, room: str, tmp_path
         last = user.json("import", space, state)
     for _ in range(3):
         user.run("snapshot", "create", space)
-    user.run("rollback", space, last["snapshot"])
+    user.run("rollback", space, f"snapshot:{last['snapshot']}")
     user.run("rollback", space, "@good")
     assert user.run("read", space) == "good state"
 
@@ -78,7 +78,7 @@ def test_confirmed_update_can_be_rolled_back_by_its_label(user: User, api: Clien
         with pytest.raises(lastgood.NotFound, match="there is no update 'v8'"):
             store.space(room).rollback(update="v8")
         with pytest.raises(ValueError, match="exactly one rollback target"):
-            store.space(room).rollback(1, update="v9")
+            store.space(room).rollback("good", update="v9")
     user.run("rollback", room, "@good", "--update", "v9", code=2)
     assert api.ask("POST", f"/v1/spaces/{room}/rollback", {"to": 1, "update": "v9"}).code == "bad_request"
 

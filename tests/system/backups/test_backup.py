@@ -71,7 +71,7 @@ def test_backup_chain_is_created_restored_and_pruned(user: User, bucket: BucketS
     assert user.json("backup", "restore", place, f"a@{listed[0]['id']}", code=1)["error"]["code"] == "would_replace"
     back = user.json("backup", "restore", place, f"a@{listed[0]['id']}", "--replace")
     assert user.root("a") == roots[0]
-    user.run("rollback", "a", str(back["left_snapshot"]))
+    user.run("rollback", "a", f"snapshot:{back['left_snapshot']}")
     assert user.root("a") == roots[2]
 
     done = user.json("backup", "run", place, "a", "--keep-last", "1")
@@ -491,7 +491,7 @@ def test_keys_are_backed_up_and_restored(user: User) -> None:
         (part, *_) = sorted((user.folder / "bk" / "keys").glob("*/*/part-*"))
         part.write_bytes(part.read_bytes()[:-1] + b"?")
         assert "does not match the checksum" in user.run("backup", "verify", "bk", code=1)
-        store.kv.delete("", recurse=True)
+        store.kv.delete("", recurse=True, all=True)
 
 
 def test_restore_all_can_select_an_earlier_run(user: User) -> None:

@@ -132,7 +132,7 @@ async def test_external_rollback_also_reverts_the_code(
                 assert (await swapping).live and host.version == version
             _, update = await store.updates.list(space=room.name)
             operator = await store.space(room.name)
-            good = await operator.load(at=update.snapshot)
+            good = await operator.load(at=f"snapshot:{update.snapshot}")
             await operator.rollback(update=update.id)
             while host.version == "v3":
                 await host.tick()

@@ -56,7 +56,7 @@ def test_prune_deletes_undeclared_spaces(api: Client, user: User, tmp_path: Path
     assert user.run("apply", "a.yaml", "--prune", "--prefix", "prune-") == "deleted prune-b\n"
     assert [api.ask("GET", f"/v1/spaces/{name}").status for name in ("prune-a", "prune-b", "prune")] == [200, 404, 200]
     (tmp_path / "a.yaml").write_text("spaces:\n")
-    assert "would delete all" in user.run("apply", "a.yaml", "--prune", code=2)
+    assert "would delete all" in user.run("apply", "a.yaml", "--prune", "--all", code=2)
     assert "--watch cannot be combined" in user.run("apply", "a.yaml", "--prune", "--watch", code=2)
 
 
@@ -85,7 +85,7 @@ def test_file_is_not_reapplied_after_all_keys_are_rolled_back(user: User, tmp_pa
     user.run("space", "create", "ap-beside")
     user.run("backup", "run", "bk", "ap-beside")
     for number, back in enumerate(
-        [("kv", "rollback", "", "--to", good), ("backup", "restore", "bk", "--keys", "", "--replace")], 2
+        [("kv", "rollback", "", "--all", "--to", good), ("backup", "restore", "bk", "--keys", "", "--replace")], 2
     ):
         file.write_text(f"routes:\n  ap-news: {{default: v{number}}}\n")
         user.run("apply", "a.yaml")

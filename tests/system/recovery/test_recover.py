@@ -174,7 +174,7 @@ def test_versions_counts_and_repairs_reach_across_recoveries(started, tmp_path: 
         assert "5 changes in 2 of 3 spaces" in user.run("changed", "--since", since)
 
         (tmp_path / "repair.py").write_text(RESET_TO_BEFORE)
-        options = "--prefix", "", "--since", since, "--run", f"{shlex.quote(sys.executable)} repair.py"
+        options = "--all", "--since", since, "--run", f"{shlex.quote(sys.executable)} repair.py"
         assert "rolled-back: it was rolled back since" in user.run("repair", "gold", *options, code=1)
         assert [store.space(name).load()["gold"] for name in rooms] == [1, 1, 5]
 

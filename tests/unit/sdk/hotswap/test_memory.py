@@ -71,7 +71,7 @@ async def test_killed_game_resumes_from_its_last_tick(tmp_path: Path, room: last
         async with made(tmp_path, arena) as again:
             assert (await room.read())[0] == 4 and await again.tick() == "5 of v1"
         assert await room.read() == bytes(arena.memory)
-        await room.rollback((await room.snapshot("now")).id)
+        await room.rollback(await room.snapshot("now"))
     with arena_of(await room.store.space(room.name), tmp_path) as arena:  # the files are of the epoch before
         async with made(tmp_path, arena) as again:
             assert await again.tick() == "6 of v1"

@@ -371,7 +371,7 @@ async def test_the_undo_of_a_rollback_returns_to_the_build_that_saved_the_state(
 ) -> None:
     """Both builds have the same VERSION, so only their sources distinguish them."""
     async with made(tmp_path, room) as host:
-        other, old, target = await room.store.space(room.name), host._game.code, (await room.snapshot()).id
+        other, old, target = await room.store.space(room.name), host._game.code, await room.snapshot()
         assert (await swap(host, plugins.good(tmp_path, "fixed.py", "v1", more="FIXED = True")))[0].live
         new = host._game.code
         for code in (old, new, old):

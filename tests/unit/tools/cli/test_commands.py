@@ -281,7 +281,7 @@ def test_updates_can_be_opened_confirmed_aborted_and_listed(run: Run, cluster: F
     too_late = run("update", "abort", opened["id"])
     assert too_late.code == 1 and "`lastgood rollback --update 1` rolls it back" in too_late.err
 
-    group = run("update", "open", "--prefix", "", "--label", "v3", "--deadline-s", 30, "--json").json
+    group = run("update", "open", "--all", "--label", "v3", "--deadline-s", 30, "--json").json
     assert [part["space"] for part in group["spaces"]] == ["other", "room"]
     run("write", "other", "--offset", 0, "-", input=b"bad!")
     assert "v3" in run("update", "show", "v3").text

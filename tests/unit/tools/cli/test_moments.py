@@ -15,7 +15,7 @@ def cave(run):
     run("write", "cave", "--offset", 0, "-", input=b"3rd")
 
 
-@pytest.mark.parametrize("arguments", ["cave --to good", "--to @good cave", "cave --to 1", "cave good"])
+@pytest.mark.parametrize("arguments", ["cave --to good", "--to @good cave", "cave --to snapshot:1", "cave good"])
 def test_rollback_accepts_each_spelling_of_its_target(run, cave, arguments):
     assert run("rollback", *arguments.split()).code == 0
     assert run("read", "cave").text == "2nd"
@@ -27,7 +27,7 @@ def test_label_needs_no_at_sign(run, cave, command):
     assert (result.code, result.out) == (0, run(*command.split(), "@good").out)
 
 
-@pytest.mark.parametrize("moment", ["lvc:x", "25:61", "5 mins ago", "2026-13-01", "0", ""])
+@pytest.mark.parametrize("moment", ["lvc:x", "25:61", "5 mins ago", "2026-13-01", ""])
 def test_mistyped_moment_is_not_read_as_a_label(run, moment):
     result = run("rollback", "cave", "--to", moment)
     assert result.code == 2 and f"{moment!r} is not a valid moment" in result.err
@@ -80,10 +80,19 @@ def test_to_applies_to_the_selected_spaces(run, monkeypatch, arguments, prefix, 
         "rollback cave --to {} --dry-run --json",
     ],
 )
-def test_numbered_snapshot_equals_its_id(run, cave, command):
+def test_bare_number_is_refused_with_both_of_its_meanings(run, cave, command):
+    refusal = run(*command.format("1").split())
+    assert refusal.code == 2 and "'version:1'" in refusal.err and "'snapshot:1'" in refusal.err
     result = run(*command.format("snapshot:1").split())
-    expected = run(*command.format("1").split())
-    assert (result.code, result.out) == (0, expected.out)
+    assert (result.code, result.out) == (0, run(*command.format("good").split()).out)
+
+
+def test_number_is_accepted_where_only_a_snapshot_can_be_meant(run, cave):
+    assert (
+        run("read", "cave", "--snapshot", 1).text == run("read", "cave", "--snapshot", 1, "--length", 3).text == "2nd"
+    )
+    assert run("snapshot", "restore", "cave", 1).code == 0
+    assert run("read", "cave").text == "2nd"
 
 
 @pytest.mark.parametrize("command", ["snapshot show cave {}", "snapshot show cave@{}", "snapshot diff cave {}"])

@@ -16,6 +16,7 @@ from msgspec.structs import asdict
 import lastgood
 from lastgood_server.tools.backups.documents import Owner
 from lastgood_server.tools.backups.runs import Scope
+from lastgood_server.tools.cli.argument_types import all_option, checked_prefix
 from lastgood_server.tools.cli.client import EXIT_REFUSED, Client, as_usage_error, client_options, to_failure
 from lastgood_server.tools.cli.extensions.apply.apply_backups import BackupScheduler
 from lastgood_server.tools.cli.extensions.apply.apply_routes import (
@@ -57,20 +58,27 @@ class Change(NamedTuple):
 @click.option(
     "--watch", is_flag=True, help="Keep running: watch the files, revert outside changes and run scheduled backups."
 )
-@click.option(
-    "--prune", is_flag=True, help="Delete all spaces that no file declares. `space restore` can restore them."
-)
+@click.option("--prune", is_flag=True, help="With --prefix or --all: delete the spaces that no file declares.")
 @click.option("--prefix", default=None, help="With --prune: only spaces with this prefix.")
+@all_option()
 @client_options
-def apply(client: Client, path: Path, dry_run: bool, watch: bool, prune: bool, prefix: str | None) -> None:
+def apply(
+    client: Client, path: Path, dry_run: bool, watch: bool, prune: bool, prefix: str | None, allows_all: bool
+) -> None:
     """Configure spaces, policies, routes and backups from YAML files, and print each difference.
 
     Nothing is applied if any file has an error. Settings omitted from the files keep their values.
     """
     if watch and (dry_run or prune):
         raise click.UsageError("--watch cannot be combined with --prune or --dry-run")
-    if prefix is not None and not prune:
-        raise click.UsageError("--prefix requires --prune")
+    if (prefix is not None or allows_all) and not prune:
+        raise click.UsageError("--prefix and --all require --prune")
+    prune_prefix = checked_prefix(prefix, allows_all)
+    if prune and prune_prefix is None:
+        raise click.UsageError(
+            "--prune would delete every space that no file declares, including those that programs have created; "
+            "add --prefix PREFIX, or --all if that is intended"
+        )
     if watch and not (path.is_file() or path.is_dir()):
         raise click.UsageError(f"{path} can be read only once: --watch needs a file or a directory")
     if watch:
@@ -84,7 +92,6 @@ def apply(client: Client, path: Path, dry_run: bool, watch: bool, prune: bool, p
         desired = read_desired(find_desired_files(path))
     if prune and not desired.spaces:
         raise click.UsageError(f"{path} declares no spaces, so --prune would delete all spaces")
-    prune_prefix = (prefix or "") if prune else None
     failure_count = client.run(
         lambda store: _apply_once(client.out, store, desired, prune_prefix, dry_run, ReleaseRunner(client))
     )
