@@ -90,22 +90,24 @@ export interface Listed<State = any> {
   readonly room: Room;
 }
 
-/** A handle for the state of one space. Concurrent requests that share a handle must use `change`, because `load`,
- * `save` and `delete` work with the single version that the handle remembers. */
+/** A handle for the state of one space. Concurrent requests that share it must use `change`, or save the object that they loaded. */
 export interface Room<State = any> {
   /** Loads the state, calls `modify`, saves the result and returns it. Starts again after a conflict.
    * If no state has been saved yet, starts with a copy of `otherwise`, or throws `Refused` if that is omitted. */
   change(modify: Modify<State>, otherwise?: State): Promise<State>;
 
-  /** Returns the state, or `otherwise` if none has been saved yet.
+  /** Returns the state, or a copy of `otherwise` if none has been saved yet.
    * A value that a `number` cannot represent is returned as a `bigint` or a `LongDecimal`. */
   load(otherwise: State): Promise<State>;
   load<Default = undefined>(otherwise?: Default): Promise<State | Default>;
 
-  /** Replaces the state that this handle loaded or saved last. Throws `Outdated` if the room has changed since. */
+  /** Throws `Outdated` if the room has changed since this object was loaded or last saved; for any other value, since
+   * this handle last loaded or saved. The handle's next load then counts for the refused object too.
+   * Throws `TypeError` if the state contains a `Map` or `Set` with entries. */
   save(state: State): Promise<void>;
 
-  /** Deletes the room, under the same condition as `save`. Succeeds if the room has already been deleted. */
+  /** Deletes the room. Throws `Outdated` if it has changed since this handle last loaded or saved.
+   * Succeeds if the room has already been deleted. */
   delete(): Promise<void>;
 
   /** Runs `block`. The room is rolled back to its current state if the block throws or takes longer than `deadlineS`,
@@ -139,6 +141,9 @@ export class Outdated extends Error {
   /** If false, another client has saved, and you can apply your change again to the new state. */
   rolledBack: boolean;
 }
+
+/** The calling task was started in the block of a guard that has failed, so it can never write to that room again. */
+export class UpdateRolledBack extends Error {}
 
 /** The write may or may not have been applied. Retry a `save` with the same state, or load the room to find out. */
 export class UnknownOutcome extends Error {}

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"os"
+	"sync"
 	"time"
 
 	"driver/lastgood"
@@ -36,6 +37,8 @@ func report[T any](value T, err error) {
 		fmt.Println(value)
 	case errors.Is(err, lastgood.ErrRolledBack):
 		fmt.Println("rolled back")
+	case errors.Is(err, lastgood.ErrConflict):
+		fmt.Println("conflict")
 	case errors.Is(err, lastgood.ErrRounded):
 		fmt.Println("rounded")
 	case errors.As(err, &refused):
@@ -95,8 +98,62 @@ func main() {
 		}
 		for _, loaded := range states {
 			loaded.Gold++
-			must(0, room.Save(ctx, loaded))
 		}
+		report("ok", room.Save(ctx, states[0]))
+		report("ok", room.Save(ctx, states[1]))
+		report("ok", must(client.SaveBatch(ctx, []*lastgood.Room{room}, []any{states[2]}))[name])
+		printGold()
+	case "concurrent":
+		room := must(client.Room(ctx, name))
+		var requests sync.WaitGroup
+		for request := 0; request < 8; request++ {
+			requests.Add(1)
+			go func() {
+				defer requests.Done()
+				for err := lastgood.ErrConflict; err == lastgood.ErrConflict; {
+					var loaded state
+					must(room.Load(ctx, &loaded))
+					loaded.Gold++
+					err = room.Save(ctx, &loaded)
+				}
+			}()
+		}
+		requests.Wait()
+		printGold()
+	case "refresh":
+		room := must(client.Room(ctx, name))
+		var game, changed state
+		must(room.Load(ctx, &game))
+		for round := 0; round < 2; round++ {
+			var fresh state
+			must(0, room.Change(ctx, &changed, func() error { changed.Gold++; return nil }))
+			must(room.Load(ctx, &state{}))
+			report("ok", room.Save(ctx, &game))
+			must(room.Load(ctx, &fresh))
+			game.Gold = fresh.Gold + 1
+			report("ok", room.Save(ctx, &game))
+		}
+		printGold()
+	case "copy":
+		room := must(client.Room(ctx, name))
+		var game state
+		must(room.Load(ctx, &game))
+		saved := make(chan error)
+		game.Gold++
+		must(0, room.Save(ctx, &state{game.Gold}))
+		game.Gold++
+		go func() { saved <- room.Save(ctx, game) }()
+		must(0, <-saved)
+		game.Gold += 2
+		must(0, room.Save(ctx, &game))
+		printGold()
+	case "purchase-as-copy":
+		room := must(client.Room(ctx, name))
+		var game, loaded state
+		must(room.Load(ctx, &game))
+		must(room.Load(ctx, &loaded))
+		must(0, room.Save(ctx, state{loaded.Gold + 1}))
+		report("ok", room.Save(ctx, &game))
 	case "shared-by-value":
 		room := must(client.Room(ctx, name))
 		maySave, done := make(chan bool), make(chan bool)
@@ -106,7 +163,8 @@ func main() {
 				done <- must(room.Load(ctx, &loaded))
 				<-maySave
 				loaded.Gold++
-				done <- must(true, room.Save(ctx, loaded))
+				report("ok", room.Save(ctx, loaded))
+				done <- true
 			}()
 			<-done
 		}

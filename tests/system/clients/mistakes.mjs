@@ -1,12 +1,16 @@
 // Usage: mistakes.mjs SCENARIO URL NAME. Prints a line for the outcome of each step.
 import { once } from 'node:events';
-import { connect, Outdated } from './lastgood.mjs';
+import { connect, Outdated, UpdateRolledBack } from './lastgood.mjs';
 
 const [scenario, url, name] = process.argv.slice(2);
 const client = connect([url]);
-const describe = (error) => (error instanceof Outdated && error.rolledBack ? 'rolled back' : error.code ?? error.name);
+function describe(error) {
+  if (error instanceof Outdated) return error.rolledBack ? 'rolled back' : 'conflict';
+  return error instanceof UpdateRolledBack ? 'failed guard' : error.code ?? error.name;
+}
 const report = async (step) => console.log(String(await step().catch(describe) ?? 'ok'));
 const earn = (state) => { state.gold += 1; };
+const printGold = () => report(async () => (await client.get(name))?.gold ?? 'missing');
 
 // Writes in every possible way through the client and a new handle.
 async function writeAll() {
@@ -22,7 +26,6 @@ async function writeAll() {
 
 const scenarios = {
   async 'by-name'() {
-    const printGold = () => report(async () => (await client.get(name))?.gold ?? 'missing');
     await printGold();
     await report(() => client.delete(name));
     await printGold();
@@ -49,10 +52,86 @@ const scenarios = {
 
   async shared() {
     const room = await client.room(name);
-    for (const state of [await room.load(), await room.load(), await room.load()]) {
-      earn(state);
-      await room.save(state);
+    const states = [await room.load(), await room.load(), await room.load()];
+    states.forEach(earn);
+    await report(() => room.save(states[0]));
+    await report(() => room.save(states[1]));
+    await report(async () => describe((await client.saveBatch([room], [states[2]])).get(name)));
+    await printGold();
+  },
+
+  async concurrent() {
+    const room = await client.room(name);
+    await Promise.all(Array.from({ length: 8 }, async () => {
+      for (let isSaved = false; !isSaved;) {
+        const state = await room.load();
+        earn(state);
+        isSaved = await room.save(state).then(() => true, (error) => describe(error) !== 'conflict');
+      }
+    }));
+    await printGold();
+  },
+
+  async refresh() {
+    const room = await client.room(name);
+    const game = await room.load();
+    for (let round = 0; round < 2; round++) {
+      await room.change(earn);
+      await room.load();
+      await report(() => room.save(game));
+      Object.assign(game, await room.load());
+      earn(game);
+      await report(() => room.save(game));
     }
+    await printGold();
+  },
+
+  async copy() {
+    const room = await client.room(name);
+    const game = await room.load();
+    for (let round = 0; round < 2; round++) {
+      earn(game);
+      await room.save({ ...game });
+      earn(game);
+      await room.save(game);
+    }
+    await printGold();
+  },
+
+  async 'purchase-as-copy'() {
+    const room = await client.room(name);
+    const game = await room.load();
+    await room.save({ gold: (await room.load()).gold + 1 });
+    await report(() => room.save(game));
+  },
+
+  async 'other-handle'() {
+    const [first, second, unrelated] = await Promise.all([name, name, `${name}-other`].map((each) => client.room(each)));
+    const state = await first.load();
+    await unrelated.load();
+    await unrelated.save({ gold: 0 });
+    await report(() => unrelated.save(state));
+    await first.change(earn);
+    await second.load();
+    await report(() => second.save(state));
+    await first.load();
+    await first.delete();
+    const recreated = await client.room(name);
+    await recreated.load();
+    await report(() => recreated.save(state));
+  },
+
+  async defaults() {
+    const room = await client.room(`${name}-new`);
+    const newPlayer = { items: [] };
+    const [ann, bob] = [await room.load(newPlayer), await room.load(newPlayer)];
+    for (const otherwise of [Symbol('missing'), new (class Game {})(), { tell() {} }]) {
+      await report(async () => await room.load(otherwise) === otherwise);
+    }
+    ann.items.push('hat');
+    await report(async () => newPlayer.items.length + bob.items.length);
+    await report(() => room.save(ann));
+    await report(() => room.save(bob));
   },
 
   async sort() {
@@ -80,51 +159,37 @@ const scenarios = {
 
   async autosave() {
     const room = await client.room(name);
+    const unused = await client.room(name);
     let resume, task;
     await room.guard('v2', 600, async () => {
-      await room.load();
-      await room.save({ gold: -1 });
+      const game = await room.load();
+      await room.save(game);
+      await unused.load();
       task = new Promise((resolve) => { resume = resolve; }).then(async () => {
-        await report(() => room.save({ gold: -1 }));
-        const { gold } = await room.load();
-        await report(() => room.save({ gold: gold + 1 }));
-        await report(() => room.change(earn));
-        await report(() => room.delete());
-        await client.put(name, { gold: -1 }).catch((error) => console.log(error.message.includes('started in a failed guard')));
+        await report(() => room.save(game));
+        await report(async () => room.save(await room.load()));
+        await report(() => unused.delete());
+        await report(() => room.guard('v3', 600, () => room.change(earn)));
+        await writeAll();
       });
       throw new Error('failed');
     }).catch(() => {});
     await room.load();
     resume();
     await task;
-    await report(async () => (await client.get(name)).gold);
-  },
-
-  async straggler() {
-    process.on('warning', ({ message }) => console.log(message.includes('has loaded and saved again')));
-    const room = await client.room(name);
-    const migrate = async () => room.save({ gold: (await room.load()).gold * 100 });
-    let resume, task;
-    await room.guard('v2', 600, async () => {
-      task = new Promise((resolve) => { resume = resolve; }).then(async () => {
-        await report(migrate);
-        await report(() => room.save({ gold: -1 }));
-        await report(async () => (await client.get(name)).gold);
-        await migrate();
-        await migrate();
-      });
-      throw new Error('failed');
-    }).catch(() => {});
-    resume();
-    await task;
+    await printGold();
   },
 
   async collections() {
-    process.on('warning', ({ message }) => console.log(message.split(' is saved')[0]));
-    const serializable = Object.assign(new Set([1]), { toJSON: () => [1] });
-    const teams = [{ tags: new Set([1]) }, { tags: new Set([2]) }];
-    const state = { empty: new Map(), serializable, teams, players: new Map([['ann', 1]]) };
-    for (let round = 0; round < 2; round++) await client.put(name, state);
+    const room = await client.room(name);
+    const printPath = (error) => console.log(error.name, error.message.split(' would be saved')[0]);
+    await room.load();
+    await room.save({ teams: [{}, { tags: new Set([1]) }] }).catch(printPath);
+    await room.change((state) => { state.players = new Map([['ann', 1]]); }).catch(printPath);
+    await client.saveBatch([room], [new Set([1])]).catch(printPath);
+    await client.put(name, { players: new Map([['ann', 1]]) }).catch(printPath);
+    await printGold();
+    await report(() => room.save({ empty: new Map(), tags: Object.assign(new Set([1]), { toJSON: () => [1] }) }));
   },
 
   async 'outliving-task'() {

@@ -12,8 +12,8 @@ from uuid import uuid4
 import lastgood
 
 OUTDATED = (lastgood.StaleEpoch, lastgood.Conflict)
-OVERWRITE_WARNING = "has overwritten"
-GUARD_WARNING = "has loaded and saved again"
+UNCHECKED_WARNING = "cannot tell whether it overwrites"
+GUARD_WARNING = "this task was started in that block"
 
 
 async def new_room(store, state=None):
@@ -141,7 +141,7 @@ async def default_that_returns_to_its_initial_value(store):
     return await outcome_of(room.save(game))
 
 
-async def modified_default_is_saved_again_after_a_load(store):
+async def refused_default_is_saved_again_after_a_load(store):
     room = await new_room(store)
     game = await room.load(default={"items": []})
     game["items"].append("map")
@@ -149,8 +149,8 @@ async def modified_default_is_saved_again_after_a_load(store):
     await asyncio.create_task(buy(room, "sword"))
 
     async def merge_and_save():
-        game["items"] = (await room.load())["items"] + ["shield"]
-        await outcome_of(room.save(game))
+        while await outcome_of(room.save(game)) == "Conflict":
+            game["items"] = (await room.load())["items"] + ["shield"]
 
     await asyncio.create_task(merge_and_save())
     return (await stored(room))["items"]
@@ -183,7 +183,8 @@ async def constants_are_saved_in_turn(store):
 
 async def constant_that_was_a_default(store):
     room = await new_room(store)
-    closed = await room.load(default={"open": False})
+    closed = {"open": False}
+    await room.load(default=closed)
     return await switch_between_constants(room, [{"open": True}, closed])
 
 
@@ -244,15 +245,13 @@ async def waiting_task_that_uses_change_or_put(store):
     return await run_after_failed_guard(store, [room], write)
 
 
-async def load_before_the_refusal_does_not_count(store):
+async def waiting_task_that_retries(store):
     room = await new_room(store, {"format": 1})
 
-    async def save_twice():
-        state = await room.load()
-        state["format"] = 2
-        return [await outcome_of(room.save(state)) for _ in range(2)]
+    async def migrate_twice():
+        return [await outcome_of(migrate(room)) for _ in range(2)]
 
-    return await run_after_failed_guard(store, [room], save_twice)
+    return await run_after_failed_guard(store, [room], migrate_twice)
 
 
 async def play_after_failed_guard(store, start_step):
@@ -266,8 +265,7 @@ async def play_after_failed_guard(store, start_step):
             restored["moves"] += 1
             restored = await start_step(autosave(room, restored))
 
-    await run_after_failed_guard(store, [room], play)
-    return await stored(room)
+    return await outcome_of(run_after_failed_guard(store, [room], play)), await stored(room)
 
 
 async def autosave_loop_that_the_guard_started(store):
@@ -301,23 +299,23 @@ async def task_of_a_failed_guard_saves_another_room(store):
 RULES = [
     (requests_modify_what_they_loaded, 0, None),
     (requests_modify_their_defaults, 0, None),
-    (requests_save_copies, 4, OVERWRITE_WARNING),
+    (requests_save_copies, 0, None),
     (autosave_of_a_loaded_room, [0, 3, 6], None),
     (autosave_of_a_new_room, [0, 3, 6], None),
     (autosave_of_a_default_that_was_first_saved_unmodified, ["sword", 0, 3, 6], None),
     (default_that_returns_to_its_initial_value, "Conflict", None),
-    (modified_default_is_saved_again_after_a_load, ["map", "sword", "shield"], None),
+    (refused_default_is_saved_again_after_a_load, ["map", "sword", "shield"], None),
     (tasks_share_one_default, {"tick": 3}, None),
-    (constants_are_saved_in_turn, [True, False] * 2, OVERWRITE_WARNING),
-    (constant_that_was_a_default, [True, False] * 2, OVERWRITE_WARNING),
+    (constants_are_saved_in_turn, [True, False] * 2, None),
+    (constant_that_was_a_default, [True, False] * 2, UNCHECKED_WARNING),
     (new_handle_for_each_save, "StaleEpoch", None),
     (late_save_of_the_guarding_task, ("StaleEpoch", {"gold": 17}, "saved"), None),
-    (waiting_tasks_of_a_migration, (["StaleEpoch"] * 3, [1] * 3), None),
-    (waiting_task_that_opens_its_room, "StaleEpoch", None),
-    (waiting_task_that_uses_change_or_put, ["StaleEpoch"] * 3, None),
-    (load_before_the_refusal_does_not_count, ["StaleEpoch"] * 2, None),
-    (autosave_loop_that_the_guard_started, {"format": 1, "moves": 3}, GUARD_WARNING),
-    (autosave_loop_with_a_task_for_each_step, {"format": 1, "moves": 3}, GUARD_WARNING),
+    (waiting_tasks_of_a_migration, (["UpdateRolledBack"] * 3, [1] * 3), GUARD_WARNING),
+    (waiting_task_that_opens_its_room, "UpdateRolledBack", GUARD_WARNING),
+    (waiting_task_that_uses_change_or_put, ["UpdateRolledBack"] * 3, GUARD_WARNING),
+    (waiting_task_that_retries, ["UpdateRolledBack"] * 2, GUARD_WARNING),
+    (autosave_loop_that_the_guard_started, ("UpdateRolledBack", {"format": 1, "moves": 0}), GUARD_WARNING),
+    (autosave_loop_with_a_task_for_each_step, ("UpdateRolledBack", {"format": 1, "moves": 0}), GUARD_WARNING),
     (task_of_a_guard_that_succeeded, "saved", None),
     (task_of_a_failed_guard_saves_another_room, "saved", None),
 ]

@@ -796,10 +796,10 @@ def scenarios_of(client: Path):
 
 
 def run_scenario(command: list) -> tuple[list[str], int]:
-    """Returns the printed lines, and the number of warnings about a shared handle."""
+    """Returns the printed lines, and the number of warnings."""
     finished = subprocess.run(command, capture_output=True, text=True)
     assert finished.returncode == 0, finished.stderr
-    return finished.stdout.splitlines(), finished.stderr.count("have both been saved")
+    return finished.stdout.splitlines(), finished.stderr.count("LastgoodWarning")
 
 
 @pytest.mark.slow
@@ -833,15 +833,37 @@ def test_go_get_reports_a_rounded_number(scenario_command, rooms):
 
 
 @pytest.mark.slow
-def test_saving_two_objects_of_one_version_warns_once(scenario_command):
-    assert run_scenario(scenario_command("sequential")) == ([], 0)
-    assert run_scenario(scenario_command("shared")) == ([], 1)
+@pytest.mark.parametrize(
+    ("scenario", "lines"),
+    [
+        ("sequential", []),
+        ("shared", ["ok", "conflict", "conflict", "11"]),
+        ("concurrent", ["18"]),
+        ("refresh", ["conflict", "ok", "conflict", "ok", "14"]),
+        ("copy", ["14"]),
+        ("purchase-as-copy", ["conflict"]),
+    ],
+)
+def test_state_is_saved_only_at_the_version_that_it_was_loaded_at(scenario_command, scenario, lines):
+    assert run_scenario(scenario_command(scenario)) == (lines, 0)
 
 
 @pytest.mark.slow
 @scenarios_of(GO)
-def test_go_warns_of_goroutines_that_save_by_value(scenario_command):
-    assert run_scenario(scenario_command("shared-by-value")) == ([], 1)
+def test_go_recognizes_a_value_by_its_goroutine(scenario_command):
+    assert run_scenario(scenario_command("shared-by-value")) == (["ok", "conflict", "conflict"], 0)
+
+
+@pytest.mark.slow
+@scenarios_of(JAVASCRIPT)
+def test_outdated_object_is_refused_by_every_handle_unless_its_room_is_new_or_another(scenario_command):
+    assert run_scenario(scenario_command("other-handle")) == (["ok", "conflict", "ok"], 0)
+
+
+@pytest.mark.slow
+@scenarios_of(JAVASCRIPT)
+def test_default_is_copied_unless_it_has_no_equal_copy(scenario_command):
+    assert run_scenario(scenario_command("defaults")) == (["true"] * 3 + ["0", "ok", "conflict"], 0)
 
 
 @pytest.mark.slow
@@ -867,25 +889,24 @@ def test_block_cannot_write_after_its_guard_has_rolled_back(scenario_command, ro
 @pytest.mark.slow
 @scenarios_of(JAVASCRIPT)
 def test_task_that_outlives_its_block_can_write_only_if_the_guard_succeeded(scenario_command):
-    assert run_scenario(scenario_command("outliving-task")) == (["rolled back", "true"], 0)
+    assert run_scenario(scenario_command("outliving-task")) == (["failed guard", "true"], 1)
 
 
 @pytest.mark.slow
 @scenarios_of(JAVASCRIPT)
-def test_task_of_a_failed_guard_can_only_save_after_a_load(scenario_command):
-    lines, _ = run_scenario(scenario_command("autosave"))
-    assert lines == ["rolled back", "ok", "rolled back", "rolled back", "true", "11"]
+def test_task_of_a_failed_guard_never_writes_again_and_warns_once(scenario_command):
+    assert run_scenario(scenario_command("autosave")) == (["failed guard"] * 10 + ["10"], 1)
 
 
 @pytest.mark.slow
 @scenarios_of(JAVASCRIPT)
-def test_waiting_task_of_a_failed_guard_is_refused_and_its_retry_warns_once(scenario_command):
-    lines, _ = run_scenario(scenario_command("straggler"))
-    assert lines == ["rolled back", "rolled back", "10", "true"]
-
-
-@pytest.mark.slow
-@scenarios_of(JAVASCRIPT)
-def test_map_or_set_with_entries_warns_once_for_each_path(scenario_command):
+def test_map_or_set_with_entries_is_refused(scenario_command):
     lines, _ = run_scenario(scenario_command("collections"))
-    assert lines == ['the Set at "teams/*/tags"', 'the Map at "players"']
+    assert lines == [
+        'TypeError the Set at "teams/1/tags"',
+        'TypeError the Map at "players"',
+        "TypeError the Set at the root of the state",
+        'TypeError the Map at "players"',
+        "10",
+        "ok",
+    ]
