@@ -129,8 +129,8 @@ function reversalsOf(entry, entries) {
   }
   if (entry.kind !== "rollback" || !/ (was|were) rolled back$/.test(entry.what)) return [];
   const isInEffect = ({ space }) => isNewest(({ kind, named }) => kind === "rollback" && named.some((other) => other.space === space));
-  return entry.named.filter(isInEffect).map(({ space, back: snapshot }) =>
-    ({ label: entry.spaces > 1 ? `Undo in ${space} …` : "Undo …", dialog: UndoSpace, entry, space, snapshot }));
+  return entry.named.filter(isInEffect).map(({ space, uid, back: snapshot }) =>
+    ({ label: entry.spaces > 1 ? `Undo in ${space} …` : "Undo …", dialog: UndoSpace, space, uid, snapshot }));
 }
 
 function HealthSummary({ cluster, openUpdateCount }) {

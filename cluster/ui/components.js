@@ -24,9 +24,15 @@ export function Moment({ at }) {
   return html`<time datetime=${at} title=${at}>${formatExactTime(at, now)} <span class="dim">${formatAgo(at, now)}</span></time>`;
 }
 
-/** Links to spaces, given as `{space, back}`. The optional `back` is the API's name for the moment to open. */
-export const SpaceLinks = ({ spaces }) => spaces.map(({ space, back: moment }, index) => html`
-  <span class="one"><a href=${`#/spaces/${encodeURIComponent(space)}${moment ? `?at=${moment}` : ""}`}>
+/** The link to a space's page. With `uid`, it never shows a later space of that name. `at` is the moment to open. */
+export function spaceLink(name, uid, at) {
+  const query = [at && `at=${at}`, uid && `uid=${uid}`].filter(Boolean).join("&");
+  return `#/spaces/${encodeURIComponent(name)}${query && `?${query}`}`;
+}
+
+/** Links to spaces, given as `{space, uid, back}`. The optional `back` is the API's name for the moment to open. */
+export const SpaceLinks = ({ spaces }) => spaces.map(({ space, uid, back: moment }, index) => html`
+  <span class="one"><a href=${spaceLink(space, uid, moment)}>
     ${space}</a>${index < spaces.length - 1 && ","}</span>${" "}`);
 
 /** A controlled search input. Its `text` comes from the URL, which links and the Back button can also change. */

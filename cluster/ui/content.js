@@ -1,6 +1,6 @@
 // The content of a space at one moment, shown as a saved state, a database or raw bytes.
 import { html } from "./html.js";
-import { get, getBytes, hasRole, spacePath } from "./session.js";
+import { get, getBytes, hasRole, readPath } from "./session.js";
 import { useLoad } from "./store.js";
 import { formatCount, formatSize, pluralize } from "./format.js";
 import { Database } from "./database.js";
@@ -22,7 +22,7 @@ function headPath(at) {
 
 /** Returns the first bytes of a space, and the kind of content that they indicate. */
 async function loadHead(space, at, signal) {
-  const head = new Uint8Array(await getBytes(spacePath(space, headPath(at)), signal));
+  const head = new Uint8Array(await getBytes(readPath(space, headPath(at)), signal));
   const startsWith = (magic) => String.fromCharCode(...head.subarray(0, magic.length)) === magic;
   if (startsWith(DATABASE_MAGIC)) return { head, kind: "database" };
   return { head, kind: STATE_MAGICS.some(startsWith) ? "state" : "bytes" };
@@ -44,8 +44,8 @@ function hexDump(head) {
 function PageChanges({ space, at, lvc }) {
   const isVersion = at.startsWith("lvc:");
   const load = async (signal) => {
-    if (!isVersion) return get(spacePath(space, `/snapshots/${at}/diff/live`), signal);
-    return hasRole("write") ? dryRun(space, at, signal) : null;
+    if (!isVersion) return get(readPath(space, `/snapshots/${at}/diff/live`), signal);
+    return hasRole("write") ? dryRun(space.name, at, signal) : null;
   };
   const { value, problem } = useLoad(load, [space, at, lvc]);
   if (isVersion && !hasRole("write")) return null;
@@ -73,7 +73,10 @@ function Bytes({ head, isLive, length }) {
   </section>`;
 }
 
-/** `at` is a snapshot ID, `lvc:N` or `live`, and `length` is the size at that moment. `lvc` is the current version. */
+/**
+ * `space` is `{name, uid}`. `at` is a snapshot ID, `lvc:N` or `live`, and `length` is the size at that moment. `lvc` is
+ * the current version.
+ */
 export function Content({ space, at, lvc, length }) {
   const isLive = at === "live";
   const { value, problem } = useLoad((signal) => loadHead(space, at, signal), [space, at, isLive ? lvc : 0]);

@@ -13,8 +13,8 @@ const COLUMNS_QUERY = "select name, pk from pragma_table_info(?) order by pk";
 const quoteIdentifier = (name) => `"${name.replaceAll('"', '""')}"`;
 const isEqual = (a, b) => toJson(a) === toJson(b);
 
-const runQuery = (space, at, query, signal, params = []) =>
-  request("POST", spacePath(space, "/sql"), { signal, body: { query, params, limit: ROWS_MAX, at: at === "live" ? null : at } });
+const runQuery = ({ name, uid }, at, query, signal, params = []) =>
+  request("POST", spacePath(name, "/sql"), { signal, body: { uid, query, params, limit: ROWS_MAX, at: at === "live" ? null : at } });
 
 /** Returns `{columns, keyColumns, rows, more}`, ordered by the primary key. A missing table has no columns. */
 async function loadRows(space, at, table, signal) {

@@ -2,6 +2,7 @@
 import { html, useState } from "./html.js";
 import { clock } from "./store.js";
 import { formatAuthor, formatExactTime, formatSize, pluralize } from "./format.js";
+import { spaceLink } from "./components.js";
 
 const INITIAL_ROWS = 100;
 
@@ -50,7 +51,7 @@ function Row({ row, momentUrl, current }) {
 /** `selected` is the displayed moment, or null for the current state. */
 export function HistoryList({ rows, selected, info }) {
   const [limit, setLimit] = useState(INITIAL_ROWS);
-  const momentUrl = (ref) => `#/spaces/${encodeURIComponent(info.name)}${ref ? `?at=${ref}` : ""}`;
+  const momentUrl = (ref) => spaceLink(info.name, info.uid, ref);
   return html`<nav class="history" aria-label="History">
     <ol>
       <li><a href=${momentUrl(null)} aria-current=${selected ? undefined : "true"}>

@@ -3,7 +3,7 @@
 // A space can have millions of versions, so only a sample of them is cached. The markers (snapshots, updates and
 // rollbacks) are reloaded only after an event. The cache belongs to one uid, and is cleared if the space is recreated.
 import { useEffect, useRef } from "./html.js";
-import { get, spacePath } from "./session.js";
+import { get, readPath, spacePath } from "./session.js";
 import { subscribe } from "./event-stream.js";
 import { mergeRollbacks, versionAt, writerChanges } from "./history-model.js";
 import { useLoad } from "./store.js";
@@ -16,7 +16,7 @@ const CACHED_VERSIONS_MAX = 4000;
 const DETAIL_VERSIONS = 50;  // loaded on each side of a selected version, and within a gap between two writers
 const GAPS_PER_LOAD = 6;
 
-const getVersions = (space, query, signal) => get(spacePath(space, `/versions?${query}`), signal);
+const getVersions = (space, query, signal) => get(readPath(space, `/versions?${query}`), signal);
 
 /** Loads up to `limit` evenly spaced versions in the range (`from`, `to`]. */
 const sampleVersions = (space, from, to, limit, signal) =>
@@ -36,11 +36,11 @@ async function loadEvents(filter, signal) {
 
 async function loadMarkers(space, signal) {
   const [snapshots, updates, rollbackEvents, bulkRollbackEvents, oldestByResolution] = await Promise.all([
-    get(spacePath(space, `/snapshots?limit=${PAGE_LIMIT}`), signal),
-    get(spacePath(space, `/updates?limit=${PAGE_LIMIT}`), signal),
-    loadEvents({ types: "rollback.confirmed", space }, signal),
+    get(readPath(space, `/snapshots?limit=${PAGE_LIMIT}`), signal),
+    get(readPath(space, `/updates?limit=${PAGE_LIMIT}`), signal),
+    loadEvents({ types: "rollback.confirmed", space: space.name }, signal),
     loadEvents({ types: "spaces.rolled_back" }, signal),
-    get(spacePath(space, "/reach"), signal),
+    get(readPath(space, "/reach"), signal),
   ]);
   // Before the undo window, the archive retains one state per second, minute, hour or day.
   const earliest = Object.values(oldestByResolution).filter(Boolean).sort()[0] ?? null;
@@ -68,18 +68,18 @@ export function useHistory(space) {
     if (cache.current.uid !== info.uid) cache.current = { ...EMPTY_CACHE, uid: info.uid };
     const isFullLoad = cache.current.versions.size === 0 || cache.current.versions.size > CACHED_VERSIONS_MAX;
     const newestLvc = isFullLoad ? oldestLvc : Math.max(oldestLvc, ...cache.current.versions.keys());
-    const samples = await sampleVersions(space, newestLvc, info.lvc, isFullLoad ? FULL_LOAD_SAMPLES : REFRESH_SAMPLES, signal);
+    const samples = await sampleVersions(info, newestLvc, info.lvc, isFullLoad ? FULL_LOAD_SAMPLES : REFRESH_SAMPLES, signal);
     addToCache(samples, { isFullLoad, oldestLvc });
     // If the writer changes between two samples, each load narrows the gap until the exact version is known.
     const gaps = writerChanges(cache.current.versions, oldestLvc, info.lvc)
       .filter(([older, newer]) => newer.lvc - older.lvc > 1)
       .slice(0, GAPS_PER_LOAD);
-    const sampleGap = ([older, newer]) => sampleVersions(space, older.lvc, newer.lvc - 1, DETAIL_VERSIONS, signal);
+    const sampleGap = ([older, newer]) => sampleVersions(info, older.lvc, newer.lvc - 1, DETAIL_VERSIONS, signal);
     const gapSamples = await Promise.all(gaps.map(sampleGap));
     addToCache(gapSamples.flat(), { oldestLvc });
     if (cache.current.markersEventCount !== eventCount.current) {
       const markersEventCount = eventCount.current;
-      const markers = await loadMarkers(space, signal);
+      const markers = await loadMarkers(info, signal);
       cache.current = { ...cache.current, markers, markersEventCount };
     }
     const { versions, markers } = cache.current;
@@ -105,8 +105,8 @@ export function useHistory(space) {
     problem,
     loadPeriod: (fromMs, toMs) => {
       const lastLvc = Math.min(value.info.lvc, lvcAt(toMs) + FULL_LOAD_SAMPLES);
-      return addAndReload(sampleVersions(space, lvcAt(fromMs), lastLvc, FULL_LOAD_SAMPLES));
+      return addAndReload(sampleVersions(value.info, lvcAt(fromMs), lastLvc, FULL_LOAD_SAMPLES));
     },
-    loadAround: (lvc) => addAndReload(getVersions(space, `limit=${2 * DETAIL_VERSIONS}&before=${lvc + DETAIL_VERSIONS}`)),
+    loadAround: (lvc) => addAndReload(getVersions(value.info, `limit=${2 * DETAIL_VERSIONS}&before=${lvc + DETAIL_VERSIONS}`)),
   };
 }

@@ -1,6 +1,6 @@
 // The dialog that previews and performs the rollback of one space.
 import { html, useState } from "./html.js";
-import { get, request, spacePath } from "./session.js";
+import { get, readPath, request, spacePath } from "./session.js";
 import { useLoad } from "./store.js";
 import { formatPath, formatSize, pluralize } from "./format.js";
 import { countChangedRows } from "./database.js";
@@ -22,7 +22,7 @@ export const dryRun = (space, ref, signal) => postRollback(space, ref, { dry_run
 /** Returns the changes since `ref`: `{fields}` for a saved state, `{rows}` for a database, and otherwise `{}`. */
 async function loadDifferences(space, ref, signal) {
   const query = new URLSearchParams({ from: ref, limit: FIELDS_MAX });
-  const loaders = { fields: () => get(spacePath(space, `/state/diff?${
+  const loaders = { fields: () => get(readPath(space, `/state/diff?${
     query}`), signal), rows: () => countChangedRows(space, ref, signal) };
   for (const [kind, load] of Object.entries(loaders)) {
     try {
@@ -49,8 +49,9 @@ export function SpaceRollbackDialog({ info, moment, onClose, onDone }) {
   const load = async (signal) => {
     const [report, differences] = await Promise.all([
       dryRun(info.name, moment.ref, signal),
-      loadDifferences(info.name, moment.ref, signal),
+      loadDifferences(info, moment.ref, signal),
     ]);
+    await get(readPath(info), signal);  // a dry run takes no uid, and may have described a later space of this name
     return { ...report, ...differences };
   };
   const preview = useLoad(load, [previewedInfo]);
@@ -58,14 +59,14 @@ export function SpaceRollbackDialog({ info, moment, onClose, onDone }) {
   const submit = async (event) => {
     event.preventDefault();
     const reason = new FormData(event.currentTarget).get("reason").trim() || null;
-    // The epoch condition rejects this rollback if another one has happened since the preview.
+    // The epoch condition rejects this rollback if another one has happened since the preview, or the name was reused.
     const body = { if: { epoch: previewedInfo.epoch, ...(!wasOutdated && { lvc: previewedInfo.lvc }) }, reason };
     const response = await run(async (headers) => {
       try {
         return await postRollback(info.name, moment.ref, body, { headers });
       } catch (error) {
         if (wasOutdated || error.code !== "conflict") throw error;
-        const currentInfo = await get(spacePath(info.name));
+        const currentInfo = await get(readPath(info));
         if (currentInfo.epoch !== previewedInfo.epoch) throw error;
         setPreviewedInfo(currentInfo);
         setWasOutdated(true);

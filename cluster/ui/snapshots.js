@@ -1,10 +1,10 @@
 // The Snapshots view: the snapshots of all spaces, with links to their states and to the previews of rollbacks.
 import { html, useEffect, useState } from "./html.js";
-import { get, spacePath } from "./session.js";
+import { get, readPath } from "./session.js";
 import { subscribe } from "./event-stream.js";
 import { clock, useLoad } from "./store.js";
 import { formatCount, formatExactTime, formatTime, pluralize } from "./format.js";
-import { ErrorMessage, Loading, SearchField, useMutation, WriteButton } from "./components.js";
+import { ErrorMessage, Loading, SearchField, useMutation, WriteButton, spaceLink } from "./components.js";
 import { SelectiveRollbackDialog } from "./rollback-selective.js";
 import { SpaceRollbackDialog } from "./rollback-space.js";
 import { groupSnapshots } from "./snapshot-groups.js";
@@ -16,7 +16,6 @@ const SNAPSHOTS_PER_REQUEST = 1000;  // the limit of the API
 const REQUESTS_PER_PAGE_MAX = 5;
 
 const withoutEmpty = (values) => Object.fromEntries(Object.entries(values).filter(([, value]) => value));
-const statePath = (space, id) => `#/spaces/${encodeURIComponent(space)}?at=${id}`;
 
 /** The API orders snapshots by space, so a page must span many spaces to find all those that were taken together. */
 async function loadPage(filters, signal) {
@@ -34,8 +33,7 @@ async function loadPage(filters, signal) {
 
 /** Returns the `info` and `moment` for a SpaceRollbackDialog. */
 async function loadRollbackTarget({ space, uid, id, label, created }) {
-  const info = await get(spacePath(space));
-  if (info.uid !== uid) throw new Error(`${space} has been deleted, and another space has its name now.`);
+  const info = await get(readPath({ name: space, uid }));
   return { info, moment: { ref: `${id}`, at: created, name: label ?? `snapshot ${id}` } };
 }
 
@@ -44,8 +42,8 @@ const TakenCell = ({ snapshot: { created, expires } }) => html`
     ${expires && html` <span class="dim spare">expires ${formatTime(expires, clock.now())}</span>`}</td>`;
 
 const Row = ({ snapshot, describeKind, isMember, onRollBack }) => html`<tr class=${isMember ? "member" : undefined}>
-  <th scope="row"><a href=${`#/spaces/${encodeURIComponent(snapshot.space)}`}>${snapshot.space}</a></th>
-  <td><a class="one" href=${statePath(snapshot.space, snapshot.id)} title="Show the state in this snapshot">
+  <th scope="row"><a href=${spaceLink(snapshot.space, snapshot.uid)}>${snapshot.space}</a></th>
+  <td><a class="one" href=${spaceLink(snapshot.space, snapshot.uid, snapshot.id)} title="Show the state in this snapshot">
     ${snapshot.id}${snapshot.label && ` (${snapshot.label})`}</a>${" "}
     ${snapshot.pins.length > 0 && html`<span class="badge" title=${`Pinned by ${snapshot.pins.join(", ")}`}>pinned</span>`}</td>
   <td class="spare">${describeKind(snapshot)}</td>

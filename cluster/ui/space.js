@@ -1,6 +1,6 @@
 // The view of one space. The user selects a moment in its history, inspects the content, and can roll back to it.
 import { html, useEffect, useState } from "./html.js";
-import { get, hasRole, spacePath } from "./session.js";
+import { get, hasRole, readPath } from "./session.js";
 import { clock, useLoad } from "./store.js";
 import { formatCount, formatDuration, formatSize, pluralize, resolveMoment } from "./format.js";
 import { Content } from "./content.js";
@@ -8,7 +8,7 @@ import { SpaceRollbackDialog, undoMoment } from "./rollback-space.js";
 import { PAGE_LIMIT, useHistory } from "./history.js";
 import { countWritesSince, findMoment, historyRows, survivalTest, versionAt } from "./history-model.js";
 import { HistoryList } from "./history-list.js";
-import { ErrorMessage, Loading, Moment, WriteButton } from "./components.js";
+import { ErrorMessage, Loading, Moment, WriteButton, spaceLink } from "./components.js";
 import { TakeSnapshot } from "./snapshot.js";
 import { Timeline } from "./timeline.js";
 import { filterOpen, UpdateRow } from "./updates.js";
@@ -17,31 +17,48 @@ import { Warnings } from "./warnings.js";
 const TIME_RANGES = [["1 min", 60e3], ["10 min", 600e3], ["1 h", 3600e3], ["1 d", 86400e3]];
 const PERIOD_MIN_MS = 1000;
 
-/** `at` is the moment that the URL selects, in any form that the API accepts. */
-export function Space({ name, at, navigate }) {
-  const { value: history, problem, loadPeriod, loadAround } = useHistory(name);
+/**
+ * `at` is the moment that the URL selects, in any form that the API accepts. If the URL has no `uid`, it gets that of
+ * the current space, because a later space of this name has the same version numbers and snapshot IDs.
+ */
+export function Space({ name, uid, at, navigate }) {
+  const { value: history, ...loading } = useHistory(name);
+  const currentUid = history?.info.uid;
+  const select = (ref, replace) => navigate(`spaces/${name}`, { ...(ref && { at: ref }), uid: currentUid }, replace);
+  useEffect(() => {
+    if (currentUid && !uid) select(at, true);
+  }, [currentUid, uid, at]);
+  if (!history) {
+    return html`<h1>${name}</h1>
+      <${Loading} problem=${loading.problem} />
+      ${loading.problem && html`<p><a href="#/spaces">All spaces</a></p>`}`;
+  }
+  if (uid && uid !== `${currentUid}`) {
+    return html`<h1>${name}</h1>
+      <p class="trouble" role="alert">This space was deleted, and its name now belongs to another space.</p>
+      <p><a href=${spaceLink(name, currentUid)}>Open the current ${name}</a>, created <${Moment} at=${history.info.created} /></p>`;
+  }
+  return html`<${SpaceView} key=${currentUid} history=${history} at=${at} select=${(ref) => select(ref)} ...${loading} />`;
+}
+
+function SpaceView({ history, problem, loadPeriod, loadAround, at, select }) {
+  const { info } = history;
+  const { name } = info;
+  const [space] = useState({ name, uid: info.uid });  // always the same object, because loads depend on it
   const [rollbackTarget, setRollbackTarget] = useState(null);
   const [lastRollback, setLastRollback] = useState(null);
-  const isLoaded = history !== null;
   const requestedLvc = at?.startsWith("lvc:") ? Number(at.slice(4)) : null;
   useEffect(() => {
-    if (isLoaded && requestedLvc) loadAround(requestedLvc);
-  }, [name, requestedLvc, isLoaded]);
-  const cachedMoment = isLoaded ? findMoment(at, history) : null;
+    if (requestedLvc) loadAround(requestedLvc);
+  }, [requestedLvc]);
+  const cachedMoment = findMoment(at, history);
   // The node resolves any moment that is not in the loaded history, such as a time or an archived version.
-  const loadMoment = (signal) => isLoaded && at && !cachedMoment ? lookUpMoment(history.info, at, signal) : null;
-  const lookup = useLoad(loadMoment, [name, at, isLoaded && !cachedMoment]);
-  if (!isLoaded) {
-    return html`<h1>${name}</h1>
-      <${Loading} problem=${problem} />
-      ${problem && html`<p><a href="#/spaces">All spaces</a></p>`}`;
-  }
-  const { info } = history;
+  const loadMoment = (signal) => at && !cachedMoment ? lookUpMoment(space, at, signal) : null;
+  const lookup = useLoad(loadMoment, [at, !cachedMoment]);
   const rows = historyRows(history);
   const isLookupCurrent = at && lookup.value?.requested === at;  // `useLoad` keeps the previous value while it loads
   const selected = cachedMoment ?? (isLookupCurrent ? lookup.value : null);
   const lookupProblem = at && !selected && lookup.problem;
-  const select = (ref) => navigate(`spaces/${name}`, ref ? { at: ref } : {});
   const selectVersion = (lvc) => select(lvc === undefined || lvc >= info.lvc ? null : `lvc:${Math.max(info.undo_from_lvc, lvc)}`);
   const stepVersion = (delta) => selectVersion((selected?.lvc ?? info.lvc) + delta);
   const selectTime = (atMs) => {
@@ -86,7 +103,7 @@ export function Space({ name, at, navigate }) {
             ? html`<${SelectedMoment} moment=${selected} onNow=${() => select(null)} onRollBack=${() => setRollbackTarget(selected)} />`
             : html`<h2>Now</h2><span class="dim">${selectionHint(lookupProblem)}</span>`}
         </header>
-        <${Content} key=${selected?.ref ?? "live"} space=${name} at=${selected?.ref ?? "live"} lvc=${info.lvc}
+        <${Content} key=${selected?.ref ?? "live"} space=${space} at=${selected?.ref ?? "live"} lvc=${info.lvc}
           length=${selected ? selected.bytes : info.size} />
       </div>
     </div>
@@ -97,7 +114,7 @@ export function Space({ name, at, navigate }) {
 
 function selectionHint(lookupProblem) {
   if (!lookupProblem) return "Select a moment on the timeline or in the list to compare it or roll back to it.";
-  return lookupProblem.isOtherSpace ? lookupProblem.message : "The selected moment is no longer retained.";
+  return lookupProblem.code === "gone" ? "Another space had this name then." : "The selected moment is no longer retained.";
 }
 
 /** Shows the counters that trigger the next baseline snapshot, and their thresholds. */
@@ -124,15 +141,9 @@ function BaselineProgress({ info, snapshots, rollbacks }) {
 }
 
 /** Resolves a moment on the node. The result has the fields of `findMoment`, plus the `requested` text. */
-async function lookUpMoment({ name, created }, requested, signal) {
+async function lookUpMoment(space, requested, signal) {
   const moment = resolveMoment(requested, clock.now());
-  const { lvc, at, size: bytes } = await get(spacePath(name, `/moment?${new URLSearchParams({ at: moment })}`), signal);
-  // A time refers to the space that had this name then. If that was an earlier space, its version number does not apply
-  // to this one.
-  const isTime = !/^(lvc:|version:|snapshot:|@|update:|\d+$)/.test(moment);
-  if (isTime && Date.parse(at ?? moment) < Date.parse(created)) {
-    throw Object.assign(new Error("Another space had this name then."), { isOtherSpace: true });
-  }
+  const { lvc, at, size: bytes } = await get(readPath(space, `/moment?${new URLSearchParams({ at: moment })}`), signal);
   const requestedTime = /^\d{4}-.*T/.test(requested) ? requested : null;
   return { requested, ref: `lvc:${lvc}`, lvc, at: at ?? requestedTime, name: `version ${lvc}`, bytes };
 }
@@ -179,7 +190,7 @@ function RollbackResult({ info, response, moment, onUndo, onClose }) {
   return html`<p class="good" role="status" id="done">
     Back at ${moment.name}: ${pluralize(response.undone ?? response.from_lvc - response.to_lvc, "change")} undone${durationText}.${" "}
     The replaced state is${" "}
-    <a href=${`#/spaces/${info.name}?at=${response.left_snapshot}`}>snapshot ${response.left_snapshot}</a>.${" "}
+    <a href=${spaceLink(info.name, info.uid, response.left_snapshot)}>snapshot ${response.left_snapshot}</a>.${" "}
     ${!moment.isUndo && html`<${WriteButton} onClick=${onUndo}>Undo …<//> `}
     <button type="button" onClick=${onClose} aria-label="Close">×</button></p>
     <${Warnings} report=${response} />`;

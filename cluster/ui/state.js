@@ -1,6 +1,6 @@
 // A saved state at one moment: its fields, and those that differ from now.
 import { html, useState } from "./html.js";
-import { get, spacePath } from "./session.js";
+import { get, readPath } from "./session.js";
 import { useLoad } from "./store.js";
 import { formatPath, formatSize, pluralize } from "./format.js";
 import { Loading } from "./components.js";
@@ -19,7 +19,7 @@ export function StateViewer({ space, at, lvc, length }) {
   const [showsAll, setShowsAll] = useState(false);
   const shouldLoad = path || showsAll || length <= LARGE_STATE_BYTES;
   const query = new URLSearchParams({ path, at });
-  const load = async (signal) => shouldLoad ? { path, state: await get(spacePath(space, `/state?${query}`), signal) } : {};
+  const load = async (signal) => shouldLoad ? { path, state: await get(readPath(space, `/state?${query}`), signal) } : {};
   const { value, problem } = useLoad(load, [space, at, path, shouldLoad, at === "live" ? lvc : 0]);
   const submitPath = (event) => {
     event.preventDefault();
@@ -60,7 +60,7 @@ export function StateChanges({ space, at, lvc, length }) {
   const [comparedLvc, setComparedLvc] = useState(lvc);
   const isBehind = length > LARGE_STATE_BYTES && comparedLvc !== lvc;
   const comparedName = isBehind ? `version ${comparedLvc}` : "now";
-  const load = (signal) => get(spacePath(space, `/state/diff?${query}`), signal);
+  const load = (signal) => get(readPath(space, `/state/diff?${query}`), signal);
   const { value, problem } = useLoad(load, [space, at, isBehind ? comparedLvc : lvc]);
   const changes = value?.changes ?? [];
   return html`<section aria-label="Compared with now">
@@ -79,7 +79,7 @@ export function StateChanges({ space, at, lvc, length }) {
 /** The fields in which version `lvc` differs from the version before it. */
 export function SaveChanges({ space, lvc }) {
   const query = new URLSearchParams({ from: `lvc:${lvc - 1}`, to: `lvc:${lvc}`, limit: CHANGES_MAX });
-  const { value, problem } = useLoad((signal) => get(spacePath(space, `/state/diff?${query}`), signal), [space, lvc]);
+  const { value, problem } = useLoad((signal) => get(readPath(space, `/state/diff?${query}`), signal), [space, lvc]);
   return html`<section id="save-changes" aria-label="What this save changed">
     <header><h3>What this save changed</h3>
       <span class="dim">${value?.more ? `the first ${CHANGES_MAX} fields`

@@ -1,6 +1,6 @@
 // The dialogs that reverse an entry of the history: an update or a rollback.
 import { html, useState } from "./html.js";
-import { get, spacePath } from "./session.js";
+import { get, readPath } from "./session.js";
 import { clock, useLoad } from "./store.js";
 import { activityTitle, formatExactTime, pluralize } from "./format.js";
 import { SpaceRollbackDialog, undoMoment } from "./rollback-space.js";
@@ -61,16 +61,14 @@ export function ReversalDialog({ entry, onClose }) {
 }
 
 /** Undoes the rollback of one space. `snapshot` holds the state that the rollback replaced. */
-export function UndoSpace({ entry, space, snapshot, onClose }) {
-  const { value: info, problem } = useLoad((signal) => get(spacePath(space), signal), [space]);
+export function UndoSpace({ space, uid, snapshot, onClose }) {
+  const { value: info, problem } = useLoad((signal) => get(readPath({ name: space, uid }), signal), [space, uid]);
   const [result, setResult] = useState(null);
-  const isRecreated = info && Date.parse(info.created) > Date.parse(entry.at);  // its snapshots reuse the same IDs
-  if (info && !isRecreated && !result) {
+  if (info && !result) {
     return html`<${SpaceRollbackDialog} info=${info} moment=${undoMoment(snapshot)} onClose=${onClose} onDone=${setResult} />`;
   }
   return html`<${MessageDialog} title="Undo" onClose=${onClose}>
     <${Loading} value=${info} problem=${problem} />
-    ${isRecreated && html`<p class="trouble">This rollback cannot be undone, because ${space} has been deleted and created again.</p>`}
     ${result && html`<p class="good" role="status" id="undone">The rollback of ${space} was undone.</p>`}
     <${Warnings} report=${result} />
   <//>`;

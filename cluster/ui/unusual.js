@@ -6,8 +6,8 @@ import { formatCount, pluralize } from "./format.js";
 import { Command, ErrorMessage, SpaceLinks, WriteButton } from "./components.js";
 import { SelectiveRollbackDialog } from "./rollback-selective.js";
 
-const Example = ({ space, lvc, before, after }) => html`
-  <${SpaceLinks} spaces=${[{ space, back: `lvc:${lvc}` }]} />
+const Example = ({ space, uid, lvc, before, after }) => html`
+  <${SpaceLinks} spaces=${[{ space, uid, back: `lvc:${lvc}` }]} />
     <span class="fields">${before}${before && after && " → "}<b>${after}</b></span>`;
 
 const shellQuote = (text) => `'${text.replaceAll("'", "'\\''")}'`;

@@ -32,7 +32,7 @@ export function useUpdates() {
 /** Shows what an update covers: its prefix, links to its first spaces, and its keys. */
 const renderScope = ({ spaces, keys, prefix, count: spaceCount }, linksMax) => html`
   ${spaceCount > 0 && html`<b>${formatCount(spaceCount)}</b> spaces <code>${prefix}</code>`}
-  <${SpaceLinks} spaces=${spaces.slice(0, linksMax).map(({ space }) => ({ space }))} />
+  <${SpaceLinks} spaces=${spaces.slice(0, linksMax).map(({ space, uid }) => ({ space, uid }))} />
   ${spaces.length > linksMax && `and ${formatCount(spaces.length - linksMax)} more `}
   ${keys && html`<code>${keys}</code>`}`;
 

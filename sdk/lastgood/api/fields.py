@@ -24,6 +24,7 @@ class FieldExample(Struct, frozen=True):
     lvc: int
     before: str
     after: str
+    uid: int | None = None
 
 
 class FieldFinding(Struct, frozen=True):

@@ -96,6 +96,7 @@ REQUEST_DESCRIPTIONS: Final = {
     "reason": "A reason, which is recorded in the event.",
     "snapshot": "The snapshot: its ID or label.",
     "spaces": "Names of the spaces. Specify either this or `prefix`.",
+    "uid": "Refuse with `gone` unless the request reads the space with this UID, and not another one with its name.",
 }
 """Fields that only requests have, or whose meaning in a request differs from that in a response."""
 

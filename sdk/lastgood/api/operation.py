@@ -161,6 +161,7 @@ class SpaceQuestion(Question, kw_only=True):
     """A read-only request for one space."""
 
     space: SpaceName
+    uid: Natural | None = None
 
 
 class Author(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -250,6 +251,7 @@ class Operation:
         """The error codes that this operation can return, in addition to those that every operation can."""
         is_implied = {
             "not_found": "{space}" in self.path,
+            "gone": self.reads_one_space,
             "idempotency_conflict": "idempotency_key" in self.http_fields and not self.changing,
             "stale_epoch": "epoch" in self.http_fields,
             "precondition_failed": "if_match" in self.http_fields or "during_update" in self.http_fields,
@@ -269,6 +271,11 @@ class Operation:
     def changing(self) -> bool:
         """True if the operation is a change that accepts an idempotency key or a sequence number."""
         return issubclass(self.args, Seated)
+
+    @cached_property
+    def reads_one_space(self) -> bool:
+        """True if the operation reads one space, whose uid the request can name."""
+        return "{space}" in self.path and issubclass(self.args, Question)
 
     @property
     def is_logged(self) -> bool:
@@ -291,7 +298,7 @@ class Operation:
         is_http_only = self.body == "value" or self.content in ("value", "consul", "websocket")
         return self.path.startswith("/v1/") and not is_http_only
 
-    @property
+    @cached_property
     def is_paginated(self) -> bool:
         """True if a response can have a `Link` header that points to the next page."""
         has_cursor_in_body = self.id in ("listStates", "listAllSnapshots", "logState")

@@ -167,6 +167,7 @@ class ListSpaceUpdates(ListUpdates, kw_only=True):
     """Lists the updates of a space, newest first."""
 
     space: SpaceName
+    uid: Natural | None = None
 
 
 @operation("GET", "/v1/updates/{id}", Role.READ, Update, "not_found", reach="update")
@@ -193,6 +194,7 @@ class GetSpaceUpdate(GetUpdate, kw_only=True):
     """Returns one update of a space."""
 
     space: SpaceName
+    uid: Natural | None = None
 
 
 @operation(

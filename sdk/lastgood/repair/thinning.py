@@ -56,7 +56,10 @@ class ThinningCheck:
     async def _find_version(self, lvc: int) -> Version | None:
         if lvc not in self._cached_versions:
             request = ListVersions(
-                space=self._space.name, before=lvc + 1, limit=min(LISTING_LIMIT_MAX, lvc - self._first_lvc)
+                space=self._space.name,
+                uid=self._space.uid,
+                before=lvc + 1,
+                limit=min(LISTING_LIMIT_MAX, lvc - self._first_lvc),
             )
             with suppress(OutsideWindow):
                 self._cached_versions = {version.lvc: version for version in await self._space.store.ask(request)}
@@ -65,7 +68,9 @@ class ThinningCheck:
     async def _is_previous_state_retained(self, version: Version, *, may_be_sample: bool) -> bool:
         if version.lvc - 1 > self._first_lvc and (may_be_sample or version.size > UNSAMPLED_BYTES_MAX):
             try:
-                await self._space.store.ask(GetData(space=self._space.name, at_lvc=version.lvc - 1, length=1))
+                await self._space.store.ask(
+                    GetData(space=self._space.name, uid=self._space.uid, at_lvc=version.lvc - 1, length=1)
+                )
             except OutsideWindow:
                 return False
         return True

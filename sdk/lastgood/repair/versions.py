@@ -54,7 +54,9 @@ async def _list_rollbacks(space: RepairHandle, after_lvc: int, last_lvc: int) ->
     """Lists the rollbacks in a range. Each begins a new epoch, so a range within one epoch can be skipped."""
     recovery_lvc = last_lvc - last_lvc % RECOVERY_LVC_JUMP
     if after_lvc < recovery_lvc:  # the numbers that a recovery has skipped cannot be bisected
-        older_versions = await space.store.ask(ListVersions(space=space.name, before=recovery_lvc + 1, limit=1))
+        older_versions = await space.store.ask(
+            ListVersions(space=space.name, uid=space.uid, before=recovery_lvc + 1, limit=1)
+        )
         older_lvc = max([after_lvc, *(version.lvc for version in older_versions)])
         renumbered_lvc = recovery_lvc + older_lvc % RECOVERY_LVC_JUMP
         older_rollbacks = await _list_rollbacks(space, after_lvc, older_lvc)
@@ -82,7 +84,9 @@ async def _list_versions(space: RepairHandle, after_lvc: int, last_lvc: int) -> 
     if last_lvc <= after_lvc:
         return []
     page = await space.store.ask(
-        ListVersions(space=space.name, before=last_lvc + 1, limit=min(LISTING_LIMIT_MAX, last_lvc - after_lvc))
+        ListVersions(
+            space=space.name, uid=space.uid, before=last_lvc + 1, limit=min(LISTING_LIMIT_MAX, last_lvc - after_lvc)
+        )
     )
     return [version for version in page if version.lvc > after_lvc]
 
