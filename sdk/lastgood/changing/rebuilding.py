@@ -167,7 +167,7 @@ def unmigrated_error(verb: str, path: Path) -> Unsavable:
 
 
 def _as_float(number: float, path: Path) -> float:
-    if exact.exceeds_float_precision(number):
+    if exact.exceeds_float_precision(number) and not exact.is_printed_float(number):
         location = path_text(path)
         raise Unsavable(
             f"{number!r:.80} in {location} would be rounded: the state cannot be saved as JSON", path=location

@@ -61,6 +61,19 @@ def exceeds_float_precision(value: Any) -> bool:
     return type(value) is Number and value != float(value)
 
 
+def is_printed_float(number: float) -> bool:
+    """Returns whether a number is only a float that was written with 17 digits, as C and PHP do."""
+    return to_decimal(number) == Decimal(f"{float(number):.17g}")
+
+
+def has_long_numbers(json: bytes | memoryview) -> bool:
+    """Returns whether a float would round a number of the JSON text that has a fraction or an exponent."""
+    texts: list[str] = []
+    msgspec.json.Decoder(float_hook=texts.append).decode(json)
+    shortest_texts = encode([*map(float, texts)]).decode()[1:-1].split(",")
+    return any(map(exceeds_float_precision, map(parse_number, set(texts).difference(shortest_texts))))
+
+
 def to_decimal(number: float) -> Decimal:
     try:
         return Decimal(repr(number) if isinstance(number, float) else number)
