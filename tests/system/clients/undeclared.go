@@ -1,4 +1,4 @@
-// Checks that Change preserves undeclared fields, with a store in memory. It prints only failures.
+// Checks that Change and Save preserve undeclared fields, with a store in memory. It prints only failures.
 package main
 
 import (
@@ -6,6 +6,8 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"io"
+	"log"
 	"math/rand"
 	"net/http"
 	"net/http/httptest"
@@ -21,6 +23,7 @@ type store map[string]string
 func (s store) RoundTrip(request *http.Request) (*http.Response, error) {
 	response := httptest.NewRecorder()
 	response.Header().Set("X-Lastgood-LVC", "1")
+	response.Header().Set("ETag", `"1.1"`)
 	if request.Method == "POST" {
 		var body struct {
 			Saves []struct {
@@ -33,6 +36,11 @@ func (s store) RoundTrip(request *http.Request) (*http.Response, error) {
 			s[save.Space] = string(save.State)
 		}
 	} else if strings.HasSuffix(request.URL.Path, "/state") {
+		if request.Method == "PUT" {
+			body, err := io.ReadAll(request.Body)
+			must(err)
+			s[strings.Split(request.URL.Path, "/")[3]] = string(body)
+		}
 		response.WriteString(s[strings.Split(request.URL.Path, "/")[3]])
 	} else {
 		response.WriteString("{}")
@@ -239,7 +247,41 @@ func randomChanges() {
 	}
 }
 
+// expectSaves loads a state, and saves what each edit returns. The saves must warn as often as specified.
+func expectSaves[State any](stored, expected string, warningCount int, edits ...func(*State) any) {
+	var warnings strings.Builder
+	log.SetOutput(&warnings)
+	ctx, states := context.Background(), store{"a": stored}
+	client := &lastgood.Client{Nodes: []string{"http://127.0.0.1"}, HTTP: &http.Client{Transport: states}}
+	room, _ := client.Existing(ctx, "a")
+	var state State
+	_, err := room.Load(ctx, &state)
+	must(err)
+	for _, edit := range edits {
+		must(room.Save(ctx, edit(&state)))
+	}
+	if !reflect.DeepEqual(parse(states["a"]), parse(expected)) || strings.Count(warnings.String(), "\n") != warningCount {
+		fmt.Println(stored, "was saved as", states["a"], "instead of", expected, warnings.String())
+	}
+}
+
+func saves() {
+	const stored = `{"gold":1,"gems":12.345678901234567891,"bag":[{"id":1,"rune":"a"},{"id":2,"rune":"b"}]}`
+	earn := func(p *player) any { p.Gold++; return p }
+	swap := func(p *player) any { p.Bag[0], p.Bag[1] = p.Bag[1], p.Bag[0]; return *p }
+	expectSaves(stored, `{"gold":3,"gems":12.345678901234567891,"bag":[{"id":2,"rune":"b"},{"id":1,"rune":"a"}]}`, 0,
+		earn, swap, earn)
+	expectSaves(stored, `{"gems":12.345678901234567891}`, 0, func(*player) any { return &player{} })
+	expectSaves(stored, `{"gold":1}`, 0, func(p *player) any { return p.wallet })
+	expectSaves(stored, `{"gold":1,"gems":12.345678901234567891,"bag":[{"id":1,"rune":"a"},{"id":2}]}`, 0,
+		func(p *player) any { p.Bag = p.Bag[:1]; return p },
+		func(p *player) any { p.Bag = append(p.Bag, item{ID: 2}); return p })
+	expectSaves(`{"gems":5,"bag":[{"n":1,"rune":"a"},{"n":2,"rune":"b"}]}`, `{"gems":5,"bag":[{"n":7},{"n":8}]}`, 1,
+		func(p *player) any { p.Bag = []item{{N: 7}, {N: 8}}; return p })
+}
+
 func main() {
+	saves()
 	examples()
 	replacedValues()
 	valuesWithoutIdentity()

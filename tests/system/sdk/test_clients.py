@@ -635,7 +635,7 @@ def test_change_does_not_pause_if_disabled_or_slow(back_end_command, prefix, roo
 
 
 @pytest.mark.slow
-def test_go_change_preserves_undeclared_fields(built):
+def test_go_change_and_save_preserve_undeclared_fields(built):
     finished = subprocess.run(built(GO, "undeclared"), capture_output=True, text=True)
     assert (finished.stdout, finished.stderr, finished.returncode) == ("", "", 0)
 
