@@ -12,6 +12,7 @@ from collections.abc import Iterable
 from itertools import pairwise, takewhile
 from typing import NamedTuple
 
+from lastgood.api.many_states import UNREACHABLE_HISTORY
 from lastgood_server.cluster.answer import ProblemError
 from lastgood_server.cluster.archive.archivist import Archivist
 from lastgood_server.cluster.archive.messages import GetAuthors, GetCoverage, GetSteps, GetVersions
@@ -40,7 +41,7 @@ class MissingRange(NamedTuple):
         if self.is_final:
             return f"the history before lvc:{self.high} has a gap that no member can fill"
         return self.cause or (
-            f"the history before lvc:{self.high} is not on any reachable member; retry when all members are available"
+            f"the history before lvc:{self.high} {UNREACHABLE_HISTORY}; retry when all members are available"
         )
 
 

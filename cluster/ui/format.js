@@ -30,24 +30,22 @@ export const formatDay = (moment) => moment.toLocaleDateString("en-GB", { day: "
 
 /**
  * Converts a moment that the user entered to the form of the API. A time of day such as `14:05` becomes
- * `14:05=TIMESTAMP`, which means the label of that name if it exists, and otherwise the latest occurrence of that time
- * in the browser's time zone. Other moments, such as `10m ago`, are left for the node to resolve.
+ * `14:05=TIMESTAMP`, which means the label of that name if it exists, and otherwise that time of today (or of
+ * `yesterday`) in the browser's time zone. Other moments, such as `10m ago`, are left for the node to resolve.
  */
 export function resolveMoment(at, now) {
-  const match = /^([01]?\d|2[0-3]):([0-5]\d)(?::([0-5]\d)(?:\.(\d{1,3}))?)?$/.exec(at);
+  const match = /^(yesterday )?([01]?\d|2[0-3]):([0-5]\d)(?::([0-5]\d)(?:\.(\d{1,3}))?)?$/.exec(at);
   if (!match) return at;
-  const [, hours, minutes, seconds, fraction] = match;
+  const [, yesterday, hours, minutes, seconds, fraction] = match;
   const date = new Date(now);
-  const setTimeOfDay = () => date.setHours(hours, minutes, seconds ?? 0, (fraction ?? "").padEnd(3, "0"));
-  const todayMs = setTimeOfDay();
-  if (todayMs > now) date.setDate(date.getDate() - 1);
-  setTimeOfDay();
+  if (yesterday) date.setDate(date.getDate() - 1);
+  date.setHours(hours, minutes, seconds ?? 0, (fraction ?? "").padEnd(3, "0"));
   // The start of daylight saving time skips an hour. The node rejects the unresolved time.
   if (date.getHours() !== Number(hours)) return at;
   // The end of daylight saving time repeats an hour. The later occurrence is used if it has passed.
   const hourLater = new Date(+date + 3600e3);
   if (hourLater <= now && hourLater.getHours() === date.getHours()) date.setTime(+hourLater);
-  if (seconds && !fraction) date.setTime(Math.min(+date + 999, now));  // a whole second means its end
+  if (seconds && !fraction) date.setTime(Math.min(+date + 999, Math.max(+date, now)));  // a whole second means its end
   return `${at}=${date.toISOString()}`;
 }
 
@@ -62,8 +60,18 @@ export function resolveTimeInput(text, now, initialMoment = "") {
 }
 
 /** Reverses `resolveTimeInput`: an RFC 3339 timestamp of the last 24 hours becomes a time of day, and a label loses its @. */
-export const formatTimeInput = (at, now) =>
-  /^\d{4}-/.test(at) && now - Date.parse(at) < 86_400_000 ? formatExactTime(at, at) : at.replace(/^@/, "");
+export function formatTimeInput(at, now) {
+  if (!/^\d{4}-/.test(at) || !(now - Date.parse(at) < 86_400_000)) return at.replace(/^@/, "");
+  const isYesterday = Date.parse(at) < new Date(now).setHours(0, 0, 0, 0);
+  return `${isYesterday ? "yesterday " : ""}${formatExactTime(at, at)}`;
+}
+
+/** Explains in the browser's time zone why a node has refused a time. */
+export function describeFutureTime(time, now) {
+  const [timeOfDay, nowInZone] = [new Date(time).toTimeString().slice(0, 5), new Date(now).toTimeString()];
+  return `${formatDay(new Date(time))} ${timeOfDay} is in the future; the current time is ${nowInZone}. For another day or ` +
+    `time zone, use a form such as yesterday ${timeOfDay} or 2027-01-05T${timeOfDay}+02:00`;
+}
 
 /** Returns a duration such as `0.3 s`, `17 s`, `4 min 5 s`, `3 h 2 min` or `5 d 1 h`. */
 export function formatDuration(ms) {

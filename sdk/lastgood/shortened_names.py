@@ -1,7 +1,8 @@
 """Detects that a prefix may miss spaces whose names `space_name` has shortened.
 
 A shortened name keeps only the beginning of its key, so a longer prefix cannot select it. Whether its key has that
-prefix is unknown, which is why the result is a warning and not an error. Nodes and the SDK both use this check.
+prefix is unknown, so a deletion or a rollback is refused, and other requests get a warning. Nodes and the SDK both use
+this check.
 """
 
 import logging
@@ -10,7 +11,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 from lastgood import requests
-from lastgood.errors import LastgoodError, NotFound
+from lastgood.errors import Conflict, Forbidden, LastgoodError, NotFound
 from lastgood.names import SHORTENED_KEPT_CHARS, SHORTENED_MARK
 from lastgood.protocols import RequestSender
 
@@ -34,6 +35,7 @@ SHORTENED_NAMES_WARNING: Final = (
     f"{SHORTENED_KEPT_CHARS} characters. Use a shorter prefix, or select the spaces by name."
 )
 NAMES_TO_CHECK: Final = 2  # the prefix itself may be one of the shortened names
+LISTED_NAMES_MAX: Final = 20
 REPORTED_PREFIXES_MAX: Final = 1_024
 
 _log: Final = logging.getLogger("lastgood.names")
@@ -57,6 +59,30 @@ def misses_shortened_names(prefix: str | None, first_names: Callable[[str, int],
     """`first_names` receives a prefix and a limit, and returns the names of the first spaces under that prefix."""
     start = shortened_prefix(prefix)
     return start is not None and any(not name.startswith(prefix or "") for name in first_names(start, NAMES_TO_CHECK))
+
+
+def shortened_names_refusal(prefix: str, names: Iterable[str]) -> str | None:
+    """Explains why a deletion or rollback by this prefix is refused, or returns None if it misses no name.
+
+    `names` are the first `LISTED_NAMES_MAX` + 1 that begin with `shortened_prefix(prefix)`.
+    """
+    missed = [name for name in names if not name.startswith(prefix)]
+    if not missed:
+        return None
+    listed = ", ".join(missed[:LISTED_NAMES_MAX]) + (" and others" if len(missed) > LISTED_NAMES_MAX else "")
+    return (
+        f"the prefix cannot select names that space_name has shortened, and these may belong to it: {listed}. Select "
+        f"the spaces by name; `lastgood space list --prefix {prefix[:SHORTENED_KEPT_CHARS]}` shows all candidates"
+    )
+
+
+async def refuse_shortened_names(cluster: RequestSender, prefix: str) -> None:
+    """Raises Conflict if the prefix may miss shortened names."""
+    if (start := shortened_prefix(prefix)) is not None:
+        with suppress(Forbidden):  # the token has no access to such spaces
+            spaces = await cluster.ask(requests.ListSpaces(prefix=start, limit=LISTED_NAMES_MAX + 1))
+            if refusal := shortened_names_refusal(prefix, (space.name for space in spaces)):
+                raise Conflict(refusal)
 
 
 class ShortenedNameCheck:

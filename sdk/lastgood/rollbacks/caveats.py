@@ -1,12 +1,14 @@
 """Puts the costs and caveats of a rollback into words, so that every client shows the same ones."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 from msgspec import UNSET
 from msgspec.structs import replace
 
 from lastgood.answers import ChangedBy, Overwritten, SpacesRolledBack
+from lastgood.errors import Conflict
+from lastgood.moments import is_undo_label
 from lastgood.shortened_names import SHORTENED_NAMES_WARNING
 from lastgood.states.migration_count import ROLLBACK_WARNING
 
@@ -54,7 +56,7 @@ def with_caveats(result: SpacesRolledBack) -> SpacesRolledBack:
         advice = preview_advice(result.writes, at_most=bool(result.at_most), deleted_count=result.made, is_undo=is_undo)
         if (result.by_others or result.after_period) and not is_undo:
             advice = _unrelated_changes_advice(result)
-    warnings = _selection_warnings(result, is_undo=is_undo)
+    warnings = _selection_warnings(result)
     _, migration_warning, details = (result.notice or "").partition(ROLLBACK_WARNING)
     if migration_warning:  # it also remains in `notice`, where older clients expect it
         warnings.append(migration_warning + details)
@@ -115,7 +117,28 @@ def _unrelated_changes_advice(result: SpacesRolledBack) -> str:
     return f"{text} To keep the valid changes, use `lastgood repair` instead."
 
 
-def _selection_warnings(result: SpacesRolledBack, *, is_undo: bool) -> list[str]:
+def ambiguous_label_refusal(label: str, prefixes: Sequence[str]) -> str | None:
+    """Explains why a rollback to a label without a prefix is refused, or returns None if at most one prefix has it."""
+    if len(prefixes) < 2 or is_undo_label(label):
+        return None
+    choices = " or ".join(f"--prefix {prefix}" if prefix else "--all" for prefix in prefixes[:LISTED_NAMES_MAX])
+    return f"snapshots {label} were taken of several prefixes; select one with {choices} (`prefix` in Python and HTTP)"
+
+
+def check_label(preview: SpacesRolledBack, *, shared_snapshot: bool) -> None:
+    """Raises Conflict if a dry run shows that its label has several meanings."""
+    if refusal := ambiguous_label_refusal(preview.to or "", preview.prefixes or ()):  # from a node of 0.12.0
+        raise Conflict(refusal)
+    if preview.relabelled and not shared_snapshot:
+        raise Conflict(
+            f"{preview.to} is the snapshot that was taken of all these spaces together at {preview.taken}, but there "
+            f"are newer snapshots {preview.to} of {_list_names(preview.relabelled)}. To use the shared snapshot, add "
+            "--shared-snapshot (shared_snapshot=True). To use the newest one of each space, pass --names (names=) "
+            "without --prefix"
+        )
+
+
+def _selection_warnings(result: SpacesRolledBack) -> list[str]:
     """Warns if the prefix or the label may select other spaces or states than the user meant."""
     warnings = []
     if result.also_selected:
@@ -125,12 +148,6 @@ def _selection_warnings(result: SpacesRolledBack, *, is_undo: bool) -> list[str]
         )
     if result.may_miss_shortened:
         warnings.append(SHORTENED_NAMES_WARNING)
-    if result.prefixes and len(result.prefixes) > 1 and not is_undo:
-        chosen_prefix, *other_prefixes = map(repr, result.prefixes)
-        warnings.append(
-            f"Snapshots {result.to} were taken of several prefixes. Only the newest, {chosen_prefix}, is selected, "
-            f"and not {_list_names(other_prefixes)}. Specify a prefix to choose."
-        )
     if result.relabelled:
         warnings.append(
             f"There are newer snapshots {result.to} of {_list_names(result.relabelled)}. They are not used, because "

@@ -22,11 +22,11 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import replace
 
-from lastgood.answers import Update
-from lastgood.connection.calls import none_if_not_found
+from lastgood.answers import SpaceInfo, Update
+from lastgood.connection.calls import LISTING_LIMIT_MAX, iterate_listing, none_if_not_found
 from lastgood.errors import BadRequest, Conflict, LastgoodError, NotFound, UpdateInProgress, UpdateRolledBack
 from lastgood.names import check_seconds, ensure_list
-from lastgood.requests import KeyStep
+from lastgood.requests import KeyStep, ListSpaces
 from lastgood.routes.changes import (
     BUSY_RETRY_S,
     BUSY_TIMEOUT_S,
@@ -201,7 +201,7 @@ class _Rollout:
         if self._prefix is None:
             self._prefix = route_prefix
         elif not (route_prefix or "").startswith(self._prefix):  # a known service may have no space just now
-            async for _ in self._store.spaces(self._prefix):
+            async for _ in self._available_spaces():
                 return
             hint = f"; those of {self._service!r} begin with {route_prefix!r}" if route_prefix else ""
             raise NotFound(f"no space begins with {self._prefix!r}{hint}")
@@ -303,10 +303,15 @@ class _Rollout:
             raise Conflict(f"another client changed route {self._service!r} during the release")
         return draft
 
+    def _available_spaces(self) -> AsyncIterator[SpaceInfo]:
+        """Unlike `Store.spaces`, this omits a cluster of a fleet that is down, which only the next step requires."""
+        request = ListSpaces(limit=LISTING_LIMIT_MAX, prefix=self._prefix)
+        return iterate_listing(self._store.ask, request, "after", lambda last: last.name)
+
     async def _list_spaces_to_move(self, router: Router) -> list[str]:
         """Lists spaces that the rules give to the version and that it does not have yet, including new ones."""
         covered_names = set(self._covered_spaces())
-        names = [space.name async for space in self._store.spaces(self._prefix)]
+        names = [space.name async for space in self._available_spaces()]
         if len(names) > SPACES_MAX:
             raise BadRequest(f"{len(names)} spaces begin with {self._prefix!r}; the limit is {SPACES_MAX}")
         return [name for name in names if name not in covered_names and router.choose(name).target == self._version]

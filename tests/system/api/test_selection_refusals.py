@@ -1,14 +1,19 @@
 """Operations whose selection or moment may be unintended are refused, and the advice of each refusal works."""
 
+import os
 import re
 import shlex
+import time
 from collections.abc import Iterator
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
+from functools import partial
 
 import pytest
 
 import lastgood
 from lastgood.sync import Store
+from lastgood_server.tools.cli.output import Output
+from tests.system.contract_client import Client
 from tests.system.users import User
 
 pytestmark = pytest.mark.cluster
@@ -108,3 +113,238 @@ def test_restore_of_an_empty_prefix_is_a_usage_error(user: User, store: Store) -
     assert "without --prefix" in user.run("backup", "restore", "repo", "--all", "--prefix", "", code=2)
     user.run("backup", "restore", "repo", "--all")
     assert store.get("shop-1") == "good"
+
+
+def test_backup_of_two_prefixes_takes_two_commands(user: User, store: Store) -> None:
+    damage(store, "room-1", "player-1")
+    refusal = user.run("backup", "create", "repo", "--prefix", "room-", "--prefix", "player-", code=2)
+    assert "run the command once for each" in refusal and not os.listdir(user.folder)
+    for prefix in ("room-", "player-"):
+        user.run("backup", "create", "repo", "--prefix", prefix)
+    assert {backup["space"] for backup in user.json("backup", "list", "repo")} == {"room-1", "player-1"}
+
+
+def test_token_prefix_needs_a_separator(user: User) -> None:
+    command = "token", "new", "--role", "write", "--name", "ann", "--keys", "shop", "--spaces"
+    refusal = user.run(*command, "room-,shop-1", "--out", "ann.token", code=2)
+    assert "shop-1 also grants shop-12" in refusal and "shop-1.cart" in refusal and not os.listdir(user.folder)
+    assert "spaces=shop-1. " in user.run(*command, re.findall(r"`--spaces (\S+)`", refusal)[0])
+    assert "spaces=shop-1 " in user.run(*command, "shop-1", "--open-ended")
+
+
+@pytest.mark.parametrize("old_value", [b"it's 1", b"", None])
+def test_rollback_of_one_key_does_not_change_a_longer_one(user: User, store: Store, old_value: bytes | None) -> None:
+    store.kv.put("cfg/limit_max", "8")
+    if old_value is not None:
+        store.kv.put("cfg/limit", old_value)
+    command = "kv", "rollback", "cfg/limit", "--to", store.kv.list("").index
+
+    def values() -> list[bytes | None]:
+        return [entry and entry.value for entry in map(store.kv.get, ["cfg/limit", "cfg/limit_max"])]
+
+    store.kv.put("cfg/limit", "2")
+    user.run(*command)
+    assert values() == [old_value, b"8"]
+    store.kv.put("cfg/limit", "2")
+    store.kv.put("cfg/limit_max", "9")
+    refusal = user.run(*command, code=1)
+    assert "also change cfg/limit_max" in refusal and "--recurse" in refusal and values() == [b"2", b"9"]
+    assert user.run(*command, "--dry-run", code=1) == refusal
+    user.run(*suggested(refusal)[0])
+    assert values() == [old_value, b"9"]
+    output = user.run(*command, "--recurse")
+    assert values() == [old_value, b"8"]
+    user.run(*shlex.split(output.partition("undo it: lastgood ")[2]))
+    assert values() == [old_value, b"9"]
+
+
+@pytest.mark.parametrize("is_terminal", [False, True])
+def test_undo_of_a_cleanup_restores_only_its_own_spaces(
+    user: User, store: Store, monkeypatch: pytest.MonkeyPatch, is_terminal: bool
+) -> None:
+    monkeypatch.setattr(Output, "terminal", property(lambda out: is_terminal, lambda *_: None), raising=False)
+    monkeypatch.setattr("tempfile.tempdir", str(user.folder))
+    guests = [f"session:{is_terminal}{number}" for number in range(30)]
+    since = damage(store, "session:ann", *guests)
+    store.space("session:ann").delete()
+    output = user.run("delete", "--prefix", "session:")
+    (user.folder / "FILE").write_text(output)
+    undo = shlex.split(output.replace("\\\n", "").rpartition("lastgood ")[2])
+    assert (undo[undo.index("--names") + 1] == "FILE") != is_terminal
+    undo[undo.index("--since") + 1] = since  # as if Ann had logged out while the command was running
+    user.run(*undo)
+    assert [space.name for space in store.spaces()] == sorted(guests)
+
+
+@pytest.fixture
+def noon(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Selects a time zone in which it is between 12:00 and 13:00."""
+    with monkeypatch.context() as patch:
+        patch.setenv("TZ", f"ZONE{datetime.now(UTC).hour - 12:+d}")
+        time.tzset()
+        yield
+    time.tzset()
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "rollback room-1 --to 15:05",
+        "rollback --prefix room- --to 15:05 --dry-run",
+        "rollback --prefix room- --where a=1 --since 1m --until 15:05",
+        "repair fix --prefix room- --since 15:05 --run false",
+        "repair fix --prefix room- --since 1m --until 15:05 --run false",
+        "changed --since 15:05",
+        "changed --since 1m --until 15:05",
+        "get room-1@15:05",
+        "list --at 15:05",
+        "kv rollback cfg/ 15:05",
+        "backup restore . --all --at 15:05",
+        "space restore --prefix room- --since 1m --until 15:05",
+    ],
+)
+def test_time_of_day_that_has_not_come_is_refused(user: User, store: Store, noon: None, command: str) -> None:
+    damage(store, "room-1")
+    refusal = user.run(*command.split(), code=1)
+    assert re.search(r"15:05 is in the future; the current time is \S+ 1[23]:.. ZONE .*'yesterday 15:05' or", refusal)
+    assert store.get("room-1") == "bad"
+
+
+def test_time_with_its_zone_and_label_of_a_future_time_are_accepted(user: User, store: Store, noon: None) -> None:
+    store.put("room-1", "labelled")
+    store.snapshot_many(prefix="room-", label="15:05")
+    store.kv.put("cfg/limit", "1")
+    moment = datetime.fromisoformat(damage(store, "room-1")).astimezone().isoformat(timespec="milliseconds")
+    for selection in (["room-1"], ["--prefix", "room-"]):
+        for target, state in ((moment, "good"), ("15:05", "labelled")):
+            user.run("rollback", *selection, "--to", target)
+            assert store.get("room-1") == state
+    assert store.when("yesterday 15:05") == store.when("15:05") - timedelta(days=1)
+    assert f"target time: {moment[:10]} {moment[11:19]}" in user.run("kv", "rollback", "cfg/", moment)
+
+
+@pytest.mark.parametrize("separator", ["_", "T"])
+def test_hour_with_an_offset_is_only_a_label(user: User, store: Store, separator: str) -> None:
+    text = f"2026-01-05{separator}14-05"
+    store.put("room-1", "good")
+    assert store.when(text) is None and store.when("2026-01-05T14:05") is not None
+    assert "Did you mean '2026-01-05T14:05'?" in user.run("rollback", "room-1", "--to", text, code=1)
+    assert "not a valid time" in user.run("kv", "rollback", "cfg/", text, code=2)
+    store.space("room-1").snapshot(text)
+    store.put("room-1", "bad")
+    user.run("rollback", "room-1", "--to", text)
+    assert store.get("room-1") == "good"
+
+
+def test_label_of_several_prefixes_needs_one_of_them(user: User, store: Store, api: Client) -> None:
+    for prefix in ("game-", "till-"):
+        store.put(f"{prefix}1", "good")
+        store.snapshot_many(prefix=prefix, label="before-deploy")
+        store.put(f"{prefix}1", "later")
+    with pytest.raises(lastgood.Conflict, match="--prefix till- or --prefix game-"):
+        store.rollback(to="before-deploy")
+    assert api.ask("POST", "/v1/rollbacks", {"to": "before-deploy"}).status == 409
+    assert "--prefix game-" in user.run("rollback", "@before-deploy", "--dry-run", code=1)
+    user.run("rollback", "@before-deploy", "--prefix", "game-")
+    assert (store.get("game-1"), store.get("till-1")) == ("good", "later")
+
+
+def test_long_prefix_is_refused_if_it_may_miss_a_shortened_name(user: User, store: Store) -> None:
+    prefix = "d" * 100
+    short, shortened = prefix + "a", lastgood.space_name(prefix + "b" * 40)
+    moment = damage(store, short)
+    assert store.rollback(prefix=prefix, to=moment).changed == 1
+    user.run("update", "open", "--prefix", prefix, "--label", "long", "--deadline", "10m")
+    user.run("update", "confirm", "long")
+    moment = damage(store, short, shortened)
+    for command in (["delete"], ["delete", "--dry-run"], ["rollback", moment], ["rollback", moment, "--dry-run"]):
+        refusal = user.run(*command, "--prefix", prefix, code=1)
+        assert shortened in refusal and store.get(short) == "bad"
+    assert shortened in user.run(*suggested(refusal)[0])
+    user.run("rollback", "--names", "-", "--to", moment, given=f"{short}\n{shortened}")
+    assert store.get(short) == store.get(shortened) == "good"
+    undo = store.rollback(prefix=prefix, update="long").undo
+    store.rollback(prefix=prefix, to=undo)
+    user.run("delete", shortened)
+    assert store.delete_many(prefix=prefix).deleted == [short]
+
+
+def test_python_needs_all_for_an_empty_prefix(store: Store) -> None:
+    moment = damage(store, "shop-1")
+    calls = [
+        partial(store.repair, "fix-all", lambda case: "fixed", since=moment),
+        partial(store.rollback, to=moment, dry_run=True),
+        partial(store.rollback, to=moment),
+        partial(store.guard, label="v2", deadline_s=600),
+    ]
+    states = []
+    for call in calls:
+        with pytest.raises(ValueError, match="all=True"):
+            call(prefix="")
+        call(prefix="", all=True)
+        states.append(store.get("shop-1"))
+    assert states == ["fixed", "fixed", "good", "good"]
+    with pytest.raises(ValueError, match="all=True"):
+        store._wrapped.updates.open(prefix="", label="v2", deadline_s=600)
+
+
+def test_python_refuses_a_bare_number_as_a_moment(store: Store, user: User) -> None:
+    room = store.space("room-1", create=True)
+    room.save({"gold": 17})
+    room.save({"gold": 5})
+    snapshot = room.snapshot()
+    room.save({"gold": -1})
+    for number in (1, "1"):
+        for call in (
+            room.rollback,
+            room.moment,
+            room.diff_state,
+            lambda at: room.load(at=at),
+            lambda to: room.rollback(to, only="gold", dry_run=True),
+            lambda to: store.rollback(names=["room-1"], to=to),
+            lambda at: store.space("copy", create=True, fork=f"room-1@{at}"),
+        ):
+            with pytest.raises(lastgood.BadRequest, match=r"'version:1'.*'snapshot:1'"):
+                call(number)
+    done = room.rollback("version:1")
+    assert room.load() == {"gold": 17} and room.load(at="snapshot:1") == {"gold": 5}
+    room.rollback(f"snapshot:{done.left_snapshot}")
+    assert room.load() == {"gold": -1}
+
+    room.rollback(snapshot, only="gold")
+    assert room.load() == store.space("copy", create=True, fork=snapshot).load() == {"gold": 5}
+    assert room.export_file(user.folder / "file", snapshot=1).lvc == room.get_snapshot(1).lvc == 2
+
+
+@pytest.mark.parametrize("options", [[], ["--only", "day"], ["--group-size", "1"]])
+def test_prefix_does_not_return_to_an_older_label(user: User, store: Store, options: list[str]) -> None:
+    prefix = f"hall{len(''.join(options))}-"
+    rooms = [f"{prefix}1", f"{prefix}2"]
+
+    def save(day: str) -> None:
+        for name in rooms:
+            store.put(name, {"day": day})
+
+    def days() -> set[str]:
+        return {store.get(name)["day"] for name in rooms}
+
+    command = "rollback", "--prefix", prefix, "--to", "shared", *options
+    save("monday")
+    store.snapshot_many(prefix=prefix, label="shared")
+    save("corrupt")
+    user.run(*command)
+    assert days() == {"monday"}
+    save("thursday")
+    for name in rooms:
+        store.space(name).snapshot("shared")
+    save("corrupt")
+    refusal = user.run(*command, code=1)
+    assert "--shared-snapshot" in refusal and "--names" in refusal and rooms[0] in refusal
+    assert user.run(*command, "--dry-run", code=1).endswith(refusal)
+    with pytest.raises(lastgood.Conflict, match="shared_snapshot=True"):
+        store.rollback(prefix=prefix, to="shared")
+    assert days() == {"corrupt"}
+    user.run("rollback", "--names", "-", "--to", "shared", *options, given="\n".join(rooms))
+    assert days() == {"thursday"}
+    user.run(*command, "--shared-snapshot")
+    assert days() == {"monday"}

@@ -191,7 +191,7 @@ class History:
         self.site, self.moment, self.closed = site, site.state(), set()
         rooms_before, before, erased_before = set(self.moment[0]), self.runs(), set(self.erased)
         self.requests = self.rng.randrange(self.rng.choice([30, 120])) if is_killed else 1 << 30
-        rules = "--keep-last", 2, "--full-every", 2, "--keep-deleted", "3m"
+        rules = "--keep-last", 2, "--full-every", 2, "--keep-deleted", "3min"
         with site.connect() as self.game:
             done = site.user.invoke("backup", "run", "repo", *scope, *rules)
         self.game, self.requests, saved = None, 1 << 30, Saved(*self.moment, self.now)

@@ -193,10 +193,18 @@ def test_settings_accept_units_and_comma_separated_lists(tmp_path: Path) -> None
             load_config(None, {}, {"id": "n1", "data": "/d", name: wrong})
 
 
+def test_age_at_which_history_is_erased_refuses_a_lowercase_m() -> None:
+    node = {"id": "n1", "data": "/d"}
+    with pytest.raises(ConfigError, match="write 1min for minutes, or 30d for months"):
+        load_config(None, {}, node | {"archive_age_ms_max": "1m"})
+    assert load_config(None, {}, node | {"archive_age_ms_max": "1min"}).archive_age_ms_max == 60_000
+    assert load_config(None, {}, node | {"archive_changes_ms": "1440m"}).archive_changes_ms == 86_400_000
+
+
 @pytest.mark.parametrize("name", ["archive_age_ms_max", "archive_changes_ms"])
 def test_ages_accept_days_and_weeks_but_not_an_uppercase_m(name: str) -> None:
     node = {"id": "n1", "data": "/d"}
-    for text, days in (("4w", 28), ("30 days", 30), ("1 Week", 7), ("2880m", 2), ("2880 MIN", 2), ("3D", 3)):
+    for text, days in (("4w", 28), ("30 days", 30), ("1 Week", 7), ("2880min", 2), ("2880 MIN", 2), ("3D", 3)):
         assert getattr(load_config(None, {}, node | {name: text}), name) == days * 86_400_000
     for text in ("6M", " 6 M ", "1.5M"):
         with pytest.raises(ConfigError, match=f"{name}: '{text}'.*ambiguous"):

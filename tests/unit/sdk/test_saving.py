@@ -106,7 +106,9 @@ async def test_load_after_rollback_returns_the_restored_state(room: lastgood.Spa
     await room.rollback("good")
     assert await room.load() == {"score": 1}
     await room.save({"score": 2})
-    assert [await room.load(at=at) for at in ("@good", "good", 1, "lvc:2")] == [{"score": 1}] * 3 + [{"score": -1}]
+    assert [await room.load(at=at) for at in ("@good", "good", "snapshot:1", "lvc:2")] == [{"score": 1}] * 3 + [
+        {"score": -1}
+    ]
 
 
 async def test_save_conflicts_with_another_writer(room: lastgood.Space) -> None:
@@ -301,7 +303,7 @@ async def test_guard_does_not_affect_another_cluster(room: lastgood.Space) -> No
         async with lastgood.connect(node.url) as store:
             other = await store.space(room.name, create=True)
             await store.updates.abort(await store.updates.open([other.name], label="v1", deadline_s=60))
-            async with room.store.guard(prefix="", label="v2", deadline_s=60):
+            async with room.store.guard(all=True, label="v2", deadline_s=60):
                 await (await store.space(other.name)).save({"gold": 17})
     finally:
         await node.stop()

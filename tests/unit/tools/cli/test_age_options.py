@@ -5,6 +5,7 @@ import pytest
 
 from lastgood_server.tools.cli.argument_types import AGE, Duration
 from lastgood_server.tools.cli.main import cli
+from lastgood_server.tools.desired import InvalidDesiredState, read_desired
 
 COMMANDS = [
     "backup run repo --keep-deleted",
@@ -35,6 +36,17 @@ def test_small_number_needs_a_unit_to_expire_backups(option):
             parse(command, number)
     ages_s = [parse(command, text)[f"{option}_deleted_s"] for text in ("7s", "7d", "1000", "604800")]
     assert ages_s == [7, 604_800, 1_000, 604_800]
+
+
+@pytest.mark.parametrize("option", ["keep", "purge"])
+def test_lowercase_m_does_not_expire_backups(option, tmp_path):
+    command = f"backup create repo --{option}-deleted"
+    with pytest.raises(click.BadParameter, match="write 1min for minutes, or 30d for months"):
+        parse(command, "1m")
+    assert [parse(command, text)[f"{option}_deleted_s"] for text in ("1min", "30d")] == [60, 30 * 86_400]
+    (tmp_path / "a.yaml").write_text(f"backups:\n  b: {{to: repo, every: 5m, prefix: a, {option}_deleted: 1m}}\n")
+    with pytest.raises(InvalidDesiredState, match="write 1min for minutes"):
+        read_desired([tmp_path / "a.yaml"])
 
 
 def test_lifetime_of_a_snapshot_needs_no_unit():
