@@ -1,4 +1,4 @@
-"""A task that a failed guard has started can save again after a refused save and a later load."""
+"""A task that a failed guard has started never writes to its spaces again."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -32,41 +32,32 @@ async def run_after_failed_guard(room: lastgood.Space, *bodies: Callable[[], Awa
 
 @pytest.mark.parametrize("loads_in_subtask", [False, True])
 @pytest.mark.parametrize("is_guard_handle", [False, True])
-async def test_autosave_loop_continues(room: lastgood.Space, is_guard_handle: bool, loads_in_subtask: bool) -> None:
+async def test_autosave_loop_ends(room: lastgood.Space, is_guard_handle: bool, loads_in_subtask: bool) -> None:
     handle = room if is_guard_handle else await room.store.space(room.name)
 
     async def autosave() -> None:
-        with pytest.raises(lastgood.StaleEpoch, match=REFUSAL):
+        with pytest.raises(lastgood.UpdateRolledBack, match=REFUSAL) as refusal:
             await handle.save({"moves": -1})
+        assert (refusal.value.update.label, refusal.value.update.state) == ("v2", "aborted")
         game = await (asyncio.create_task(handle.load()) if loads_in_subtask else handle.load())
-        for _ in range(3):
-            game["moves"] += 1
-            await handle.save(game)
-        with pytest.raises(lastgood.StaleEpoch, match=REFUSAL):
-            await handle.change(lambda state: state.update(moves=-1))
+        with pytest.raises(lastgood.UpdateRolledBack, match=REFUSAL):
+            await handle.save(game | {"moves": -1})
 
     await run_after_failed_guard(room, autosave)
-    assert await room.load() == {"moves": 3}
+    game = await handle.load()
+    assert game == {"moves": 0}
+    await handle.save(game)
 
 
-async def test_load_permits_no_save_by_another_task_or_handle(room: lastgood.Space) -> None:
-    other = await room.store.space(room.name)
-
-    async def load_and_save() -> None:
-        with pytest.raises(lastgood.StaleEpoch, match=REFUSAL):
-            await room.save({"moves": -1})
-        await room.load()
-        await room.save({"moves": 1})
-        with pytest.raises(lastgood.StaleEpoch, match=REFUSAL):
-            await other.save({"moves": -1})
-
+async def test_refusal_is_logged_once_for_each_guard(room: lastgood.Space, caplog: pytest.LogCaptureFixture) -> None:
     async def straggle() -> None:
-        await room.load(at="version:1")
-        with pytest.raises(lastgood.StaleEpoch, match=REFUSAL):
+        with pytest.raises(lastgood.UpdateRolledBack):
             await room.save({"moves": -1})
 
-    await run_after_failed_guard(room, load_and_save, straggle)
-    assert await room.load() == {"moves": 1}
+    for guard_count in (1, 2):
+        await run_after_failed_guard(room, straggle, straggle)
+        assert [REFUSAL in message for message in caplog.messages] == [True] * guard_count
+        await room.load()
 
 
 async def test_load_that_began_within_the_block_permits_no_save(room: lastgood.Space) -> None:
@@ -82,5 +73,5 @@ async def test_load_that_began_within_the_block_permits_no_save(room: lastgood.S
                 task = asyncio.create_task(migrate())
                 await asyncio.sleep(0)
                 raise ZeroDivisionError
-    with pytest.raises(lastgood.StaleEpoch, match=REFUSAL):
+    with pytest.raises(lastgood.UpdateRolledBack, match=REFUSAL):
         await task
