@@ -98,7 +98,7 @@ function EmptyMessage({ isFiltered, hasMore }) {
 
 const RollbackResult = ({ info, moment, response }) => html`
   <p class="good" role="status" id="done">${info.name} is back at ${moment.name}. The replaced state is${" "}
-    <a href=${statePath(info.name, response.left_snapshot)}>snapshot ${response.left_snapshot}</a>.</p>
+    <a href=${spaceLink(info.name, info.uid, response.left_snapshot)}>snapshot ${response.left_snapshot}</a>.</p>
   <${Warnings} report=${response} />`;
 
 /** `prefix` and `label` filter the list, and `after` is the position of the page. */
