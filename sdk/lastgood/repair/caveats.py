@@ -16,7 +16,6 @@ class Caveats:
 
     thinned: set[str] = field(default_factory=set)  # the archive has discarded some of their versions
     approximate: set[str] = field(default_factory=set)  # an earlier state was used for a requested moment
-    other_period: set[str] = field(default_factory=set)  # already repaired under this name, for another period
     unknown_predecessors: set[str] = field(default_factory=set)  # deleted spaces of that name may have expired
     across_migration: set[str] = field(default_factory=set)  # their states differ in migration count
     may_miss_deletions: bool = False  # deleted spaces may have been removed permanently, including their names
@@ -37,11 +36,6 @@ class Caveats:
             (
                 self.approximate - self.thinned - skipped,
                 "--or-before used an earlier state of {}, because the requested moment is no longer retained",
-            ),
-            (
-                self.other_period,
-                "this period was NOT repaired in {}, which this repair name has already changed for a different "
-                "period; if this is another incident, run the command under a new name",
             ),
             (
                 self.unknown_predecessors - skipped,
