@@ -379,4 +379,4 @@ async def test_the_undo_of_a_rollback_returns_to_the_build_that_saved_the_state(
             cluster.events += [turned(len(cluster.events) + 1, done.epoch, room.uid) | {"to_lvc": done.to_lvc}]
             await host._room_sync.save()
             assert host._game.code is code and (host.way_back is None) == (code is old)
-            target = done.left_snapshot
+            target = f"snapshot:{done.left_snapshot}"
