@@ -21,7 +21,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, ClassVar, Final
 
-from lastgood_server.cluster.config import load_config, non_default_fields
+from lastgood_server.cluster.config import LOCAL_NODE_VARIABLE, load_config, non_default_fields
 from lastgood_server.cluster.identity import Identity
 from lastgood_server.cluster.security.tokens import is_token_table
 from lastgood_server.cluster.storage.directory_lock import find_pid_by_config, lock_holder_pid
@@ -395,7 +395,7 @@ class LocalCluster:
 
     def _spawn(self, node_id: str) -> subprocess.Popen[bytes]:
         # These nodes have their own ports, so they need not wait to be contacted by an existing cluster.
-        environ = node_environ({"LASTGOOD_FOUNDING_WAIT_MS": "0", **os.environ, **self._env})
+        environ = node_environ({"LASTGOOD_FOUNDING_WAIT_MS": "0", LOCAL_NODE_VARIABLE: "1", **os.environ, **self._env})
         directory = self.folder / node_id
         command: Sequence[str] = [*self._command, "--config", str(directory / "node.toml")]
         if self._launch is not None:

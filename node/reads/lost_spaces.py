@@ -23,7 +23,7 @@ def preview_deletions(registry: Registry, uids: list[int]) -> Iterator[DeletionR
     is_too_large = (
         registry.level < UNDOABLE_DELETIONS and registry.covered_bytes + page_bytes > limits.DELETED_BYTES_MAX
     )
-    is_lossy = is_too_large or _are_too_many(registry, len(uids))
+    is_lossy = is_too_large or are_too_many(registry, len(uids))
     yield DeletionReport(page_bytes, _describe_limit(registry, len(uids)) if is_lossy else None)
 
 
@@ -36,12 +36,12 @@ def describe_deletions(registry: Registry, undo_label: str, deleted_count: int) 
     return DeletionReport(page_bytes, _describe_limit(registry, deleted_count) if is_lossy else None)
 
 
-def _are_too_many(registry: Registry, deleted_count: int) -> bool:
+def are_too_many(registry: Registry, deleted_count: int) -> bool:
     return len(registry.covered_deletions) + deleted_count > registry.deleted_spaces_max
 
 
 def _describe_limit(registry: Registry, deleted_count: int) -> str:
-    if registry.level >= UNDOABLE_DELETIONS or _are_too_many(registry, deleted_count):
+    if registry.level >= UNDOABLE_DELETIONS or are_too_many(registry, deleted_count):
         return f"the cluster retains only {registry.deleted_spaces_max:,} deleted spaces"
     return (
         f"below feature level {UNDOABLE_DELETIONS}, the cluster retains only {limits.DELETED_BYTES_MAX >> 20:,} MiB of "

@@ -4,7 +4,7 @@ A run backs up the current states, including the writes of an open update, becau
 is rolled back instead, a restore of that run brings its writes back, and nothing can roll them back again.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from datetime import datetime
 
 from msgspec import UNSET
@@ -34,11 +34,11 @@ def unconfirmed_during_run(
     """
     ended_ids = {update.id for update in at_start if update.state != "open"}
     latest_by_id = {update.id: update for update in (*at_start, *at_end) if update.id not in ended_ids}
-    records = [_record_of(update) for _, update in sorted(latest_by_id.items()) if update.state != "confirmed"]
+    records = [record_of(update) for _, update in sorted(latest_by_id.items()) if update.state != "confirmed"]
     return [record for record in records if record.keys is not None or _covers_scope(record, scope)]
 
 
-def _record_of(update: lastgood.Update) -> OpenUpdate:
+def record_of(update: lastgood.Update) -> OpenUpdate:
     prefix = None if update.prefix is UNSET else update.prefix
     names = [part.space for part in update.spaces if prefix is None or not part.space.startswith(prefix)]
     if prefix is None and update.count is not UNSET:  # It has too many spaces to list, so any may be affected.
@@ -51,7 +51,7 @@ def _record_of(update: lastgood.Update) -> OpenUpdate:
 def _covers_scope(update: OpenUpdate, scope: Scope) -> bool:
     if scope.prefix is not None:
         return update.overlaps_prefix(scope.prefix)
-    return any(map(update.covers_space, scope.spaces))
+    return update.covers_any(scope.spaces)
 
 
 async def runs_that_made(repository: Repository, backup_id: str) -> list[Run]:
@@ -62,6 +62,15 @@ async def runs_that_made(repository: Repository, backup_id: str) -> list[Run]:
             first_names.setdefault(directory_of(name), name)
     runs, _ = await read_runs(repository, [*first_names.values()])
     return runs
+
+
+async def newest_run(repository: Repository, directory: str, is_wanted: Callable[[Run], bool]) -> Run | None:
+    """Returns the newest intact run of a scope that `is_wanted` accepts."""
+    for name in reversed(await run_names(repository, directory)):
+        runs, _ = await read_runs(repository, [name])
+        if runs and is_wanted(runs[0]):
+            return runs[0]
+    return None
 
 
 def describe(update: OpenUpdate) -> str:

@@ -26,8 +26,13 @@ class SourceFile(NamedTuple):
     initial_stat: os.stat_result
 
     @property
+    def first_bytes(self) -> bytes:
+        """Enough of the unread content to recognize its format."""
+        return self.file.peek(len(SQLITE_MAGIC))  # type: ignore[attr-defined, no-any-return]
+
+    @property
     def is_database(self) -> bool:
-        return self.file.peek(len(SQLITE_MAGIC)).startswith(SQLITE_MAGIC)  # type: ignore[attr-defined, no-any-return]
+        return self.first_bytes.startswith(SQLITE_MAGIC)
 
     @property
     def was_modified(self) -> bool:

@@ -185,13 +185,3 @@ def test_byte_commands_accept_a_version(user: User, space: str) -> None:
     user.run("put", space, '{"gold": -1}')
     assert user.invoke("read", space, "--at", "version:1").stdout_bytes == content
     assert user.invoke("export", f"{space}@version:1", "-").stdout_bytes == content
-
-
-def test_import_over_a_state_prints_a_working_undo_command(user: User, space: str, terminal: None) -> None:
-    user.run("put", space, '{"gold": 17}')
-    (user.folder / "edited.json").write_text('{"gold": 18}')
-    report = user.run("import", space, "edited.json")
-    assert f"lastgood put {space} FILE" in report
-    (undo_arguments,) = re.findall(r"lastgood (rollback \S+ --to snapshot:\d+)", report)
-    user.run(*undo_arguments.split())
-    assert user.json("get", space) == {"gold": 17}

@@ -40,12 +40,12 @@ def test_open_update_is_named_with_the_last_run_before_it(user):
     ):
         warning = warnings_in(output)
         assert f"the update 'v2' (update {update_id}," in warning and bad_run in warning
-        assert f"The last run before that is {good_run}" in warning
         assert "elsewhere" not in warning and "'confirmed'" not in warning
     assert warnings_in(game.backup("restore", game.name(1), "--drill")) == ""
     assert warnings_in(game.backup("restore", "--all", "--prefix", game.name(1), "--drill")) == ""
 
-    advice = warning.rpartition("restore it with ")[2].split()
+    assert f"The last run before that is {good_run}" in warnings_in(listing)
+    advice = warnings_in(listing).rpartition("restore it with ")[2].split()
     assert warnings_in(game.backup("restore", *advice, "--prefix", game.prefix, "--replace")) == ""
     assert game.turns([0, 1]) == [1, 1]
 

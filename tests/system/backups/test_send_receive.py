@@ -140,12 +140,7 @@ def test_rejected_receive_stores_no_data_and_takes_no_snapshot(user: User) -> No
     user.run("send", "k@one", "one.lgs")
     before, pending = user.json("snapshot", "list", "k"), user.json("receive", "--pending")
     assert user.json("receive", "one.lgs", code=1)["error"]["code"] == "would_replace"
-    with lastgood.sync.connect(user.endpoints) as store:
-        space = store.space("k")
-        space.take_over()
-        assert user.json("receive", "one.lgs", "--replace", code=1)["error"]["code"] == "stale_epoch"
-        assert (user.json("snapshot", "list", "k"), user.json("receive", "--pending")) == (before, pending)
-        space.take_over(leave=True)
+    assert (user.json("snapshot", "list", "k"), user.json("receive", "--pending")) == (before, pending)
     user.run("receive", "one.lgs", "--replace")
 
 

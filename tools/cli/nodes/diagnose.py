@@ -40,22 +40,22 @@ SPACE_FIELDS: Final = (
 
 
 @click.command(
-    epilog="\b\nExample:\n  lastgood diagnose --hide-names\n"
-    "  journalctl -u lastgood -o cat -n 1000 | lastgood diagnose --log -"
+    epilog="\b\nExample:\n  lastgood diagnose\n  journalctl -u lastgood -o cat -n 1000 | lastgood diagnose --log -"
 )
 @click.argument("file", type=click.Path(dir_okay=False, path_type=Path), required=False)
 @click.option("--config", "configs", multiple=True, type=click.Path(path_type=Path), help="A node.toml to include.")
 @click.option("--log", "logs", multiple=True, type=click.File("rb"), help="A node's log to include, or - for stdin.")
-@click.option("--hide-names", is_flag=True, help="Replace space names with space-1, space-2 and so on.")
+@click.option("--show-names/--hide-names", help="Include the names of spaces and keys.  [default: hide them]")
 @client_options
 def diagnose(
-    client: Client, file: Path | None, configs: tuple[Path, ...], logs: tuple[Any, ...], hide_names: bool
+    client: Client, file: Path | None, configs: tuple[Path, ...], logs: tuple[Any, ...], show_names: bool
 ) -> None:
     """Collect diagnostics in FILE for a support request. Works even if nodes are down.
 
     The file contains versions, status, settings, metrics, space sizes, check results, clock skew and recent log lines.
-    It contains no secrets and no space content. Logs and settings of a local cluster are included automatically; add
-    others with --log and --config.
+    It contains no secrets and no space content. Names can be secrets too, such as session IDs, so they are replaced
+    with space-1, space-2 and so on. Logs and settings of a local cluster are included automatically; add others with
+    --log and --config.
     """
     now = datetime.now(UTC)
     with announce_if_slow(client.waiting_message), ThreadPoolExecutor(len(client.endpoints)) as threads:
@@ -78,7 +78,7 @@ def diagnose(
         "logs": {log.name: _read_log_tail(log) for log in logs},
     }
     report = without_secrets(report)
-    if hide_names:
+    if not show_names:
         space_names = [space["name"] for node in nodes.values() for space in node.get("spaces") or []]
         report = without_names(report, [*space_names, *names_in(report)])
     path = file or Path(f"lastgood-diagnose-{now:%Y%m%dT%H%M%SZ}.json")

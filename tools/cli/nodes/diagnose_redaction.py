@@ -30,6 +30,10 @@ SECRET_PATTERN: Final = re.compile(
     """,
     re.VERBOSE,
 )
+# A name in a message or a URL. It may belong to a space that the listing omits, or to a key.
+NAME_IN_TEXT: Final = re.compile(
+    r"""\b(?:space|key|prefix|route) (?:'([^']+)'|"([^"]+)")|/v1/spaces/([^/?\s]+)|/v1/kv/([^?\s]+)"""
+)
 TRACEBACK_FRAME: Final = re.compile(r'^ *File "[^"]*?([^/"]+/[^/"]+)", line (\d+), in (\S+)', re.MULTILINE)
 
 
@@ -116,10 +120,12 @@ def without_names(value: Any, names: Iterable[str]) -> Any:
 
 
 def names_in(value: Any) -> Iterator[str]:
-    """Yields the space names and prefixes in all `space`, `prefix` and `spaces` fields of a document."""
-    if isinstance(value, dict):
+    """Yields the names of spaces and keys, and their prefixes, in the fields and messages of a document."""
+    if isinstance(value, str):
+        yield from ("".join(groups) for groups in NAME_IN_TEXT.findall(value))
+    elif isinstance(value, dict):
         for name, child in value.items():
-            if name in ("space", "prefix") and isinstance(child, str):
+            if name in ("space", "prefix", "keys") and isinstance(child, str):
                 yield child
             elif name == "spaces" and isinstance(child, list):
                 yield from (item for item in child if isinstance(item, str))

@@ -89,7 +89,7 @@ def apply(
             asyncio.run(_watch(client, path))
         return
     with as_usage_error(InvalidDesiredState):
-        desired = read_desired(find_desired_files(path))
+        desired = read_desired(find_desired_files(path, prunes=prune))
     if prune and not desired.spaces:
         raise click.UsageError(f"{path} declares no spaces, so --prune would delete all spaces")
     failure_count = client.run(
