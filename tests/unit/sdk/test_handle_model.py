@@ -2,7 +2,7 @@
 
 import asyncio
 import itertools
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from typing import Any
@@ -16,7 +16,7 @@ from tests.unit.sdk.conftest import PATIENT
 from tests.unit.sdk.fake_cluster import FakeCluster
 
 ROOM_NAMES = (f"room-{number}" for number in itertools.count())
-ACTIONS = ["load", "save object", "save copy"] * 3 + ["load in a subtask", "end", "foreign save", "rollback"]
+ACTIONS = ["load", "save object", "save copy", "retry"] * 2 + ["load in a subtask", "end", "foreign save", "rollback"]
 # The action, the caller, the handle, and which of the loaded objects to save, counted from the newest.
 type Step = tuple[str, int, int, int]
 STEPS = st.tuples(st.sampled_from(ACTIONS), st.integers(0, 2), st.sampled_from([0, 0, 0, 1]), st.integers(0, 2))
@@ -142,6 +142,17 @@ async def load_in_a_subtask(room: lastgood.Space) -> Any:
     return await asyncio.create_task(load())
 
 
+def expand_retries(steps: list[Step]) -> Iterator[Step]:
+    """Single steps would rarely form the sequence of rule 4."""
+    for action, caller_index, handle_index, age in steps:
+        if action == "retry":
+            yield "save object", caller_index, handle_index, age
+            yield "load", caller_index, handle_index, 0
+            yield "save object", caller_index, handle_index, age + 1
+        else:
+            yield action, caller_index, handle_index, age
+
+
 async def run_program(steps: list[Step], handles: list[Any], kind: type[Task | Thread], cluster: FakeCluster) -> None:
     space = cluster.spaces[handles[0].name]
     model = Model(space.lvc)
@@ -149,7 +160,7 @@ async def run_program(steps: list[Step], handles: list[Any], kind: type[Task | T
     objects: list[tuple[dict[str, int], Original]] = []
     stored_by_version = {space.lvc: {"step": -1}}
     try:
-        for number, (action, caller_index, handle_index, age) in enumerate(steps):
+        for number, (action, caller_index, handle_index, age) in enumerate(expand_retries(steps)):
             caller, room, handle = callers[caller_index], handles[handle_index], model.handles[handle_index]
             stored = stored_by_version[model.version]
             if action == "end":
@@ -193,7 +204,7 @@ async def run_program(steps: list[Step], handles: list[Any], kind: type[Task | T
 
 
 @pytest.mark.parametrize("kind", [Task, pytest.param(Thread, marks=pytest.mark.slow)])
-@given(steps=st.lists(STEPS, min_size=20, max_size=40))
+@given(steps=st.lists(STEPS, min_size=15, max_size=30))
 @settings(max_examples=100, suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow])
 def test_random_program_follows_the_rules(
     url: str, cluster: FakeCluster, kind: type[Task | Thread], steps: list[Step]
