@@ -19,8 +19,9 @@ def refuse_repeated_options(context: click.Context, arguments: Sequence[str]) ->
     while isinstance(group := context.command, click.Group):
         if not remaining or (command := group.get_command(context, remaining[0])) is None:
             return
-        # A resilient parser leaves all other errors to the command itself.
-        context = click.Context(command, context, remaining.pop(0), resilient_parsing=True)
+        # A resilient parser leaves all other errors to the command itself. Click caches the help option, so it must
+        # not be created here, before `kv put` has changed its names.
+        context = click.Context(command, context, remaining.pop(0), resilient_parsing=True, help_option_names=[])
     _, _, occurrences = context.command.make_parser(context).parse_args(remaining)
     for option, count in Counter(occurrences).items():
         takes_one_value = isinstance(option, click.Option) and not (option.is_flag or option.multiple)
