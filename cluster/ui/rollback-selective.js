@@ -11,6 +11,13 @@ import { Details, FullRollbackCosts, SelectiveRollbackCosts, SnapshotTime, Verdi
 
 const SPACES_SHOWN = 20;
 const AUTHORS_SHOWN = 3;
+// Each is offered once a refusal, or the reason for a skipped space, has named its command-line option.
+const OVERRIDES = {
+  keep_new: "Keep the spaces that were created since",
+  force: "Delete the newer spaces, even though that cannot be undone",
+  or_before: "Use the nearest earlier state that is retained",
+  across_migrations: "Restore values from before a migration as they are",
+};
 const compareNames = new Intl.Collator("en", { numeric: true }).compare;
 
 /** Says how many spaces match the condition or would change. */
@@ -126,6 +133,9 @@ export function SelectiveRollbackDialog({ prefix = "", names, since = "", by = "
   const [preview, setPreview] = useState(null);  // {body, report}
   const [result, setResult] = useState(null);
   const { report, isOutdated, confirm, busy, problem, run } = useRollback(preview);
+  const offeredOverrides = useRef(new Set()).current;
+  const messages = [problem?.message, ...report?.without ?? []].join(" ");
+  for (const name of Object.keys(OVERRIDES)) if (messages.includes(`--${name.replace("_", "-")}`)) offeredOverrides.add(name);
   const authorListId = useId();
   const formElement = useRef(null);
   useEffect(() => {
@@ -144,6 +154,7 @@ export function SelectiveRollbackDialog({ prefix = "", names, since = "", by = "
       changed_by: fieldText("by"),
       to: targetsLastGood ? "" : resolveTimeInput(fieldText("to"), clock.now(), since),
       ...(targetsLastGood && suggestion?.period),
+      ...Object.fromEntries([...offeredOverrides].map((name) => [name, form.has(name)])),
     };
     const nonEmptyOptions = Object.fromEntries(Object.entries(options).filter(([, value]) => value));
     const body = { ...(names ? { names } : { prefix: fieldText("prefix") }), ...nonEmptyOptions };
@@ -185,6 +196,9 @@ export function SelectiveRollbackDialog({ prefix = "", names, since = "", by = "
       <${ErrorMessage} problem=${problem}>
         ${preview && problem?.isOutcomeUnknown
           && ". The outcome is unknown. It is safe to retry: the rollback is applied at most once."}<//>
+      ${[...offeredOverrides].map((name) => html`<div class="back" key=${name}><label>
+        <input type="checkbox" name=${name} disabled=${busy || problem?.isOutcomeUnknown} onInput=${() => setPreview(null)} />${" "}
+        ${OVERRIDES[name]}</label></div>`)}
       <footer>
         <${CancelButton} wasSent=${preview && (busy || problem?.isOutcomeUnknown)} onClose=${onClose} />
         ${preview ? html`<button class="danger" id="go" key="go"

@@ -1,5 +1,5 @@
 // The view of one space. The user selects a moment in its history, inspects the content, and can roll back to it.
-import { html, useEffect, useState } from "./html.js";
+import { html, useEffect, useRef, useState } from "./html.js";
 import { get, hasRole, readPath } from "./session.js";
 import { clock, useLoad } from "./store.js";
 import { formatCount, formatDuration, formatSize, pluralize, resolveMoment } from "./format.js";
@@ -18,24 +18,27 @@ const TIME_RANGES = [["1 min", 60e3], ["10 min", 600e3], ["1 h", 3600e3], ["1 d"
 const PERIOD_MIN_MS = 1000;
 
 /**
- * `at` is the moment that the URL selects, in any form that the API accepts. If the URL has no `uid`, it gets that of
- * the current space, because a later space of this name has the same version numbers and snapshot IDs.
+ * `at` is the moment that the URL selects, in any form that the API accepts. The page stays with the space of the URL's
+ * `uid`, or else with the one that it has shown first, because a later space has the same versions and snapshot IDs.
  */
 export function Space({ name, uid, at, navigate }) {
   const { value: history, ...loading } = useHistory(name);
   const currentUid = history?.info.uid;
   const select = (ref, replace) => navigate(`spaces/${name}`, { ...(ref && { at: ref }), uid: currentUid }, replace);
+  const shownUid = useRef(null);
+  const isOtherSpace = currentUid && `${uid ?? shownUid.current ?? currentUid}` !== `${currentUid}`;
+  if (!isOtherSpace) shownUid.current = currentUid;
   useEffect(() => {
-    if (currentUid && !uid) select(at, true);
+    if (currentUid && at && !uid && !isOtherSpace) select(at, true);  // makes the URL safe to share
   }, [currentUid, uid, at]);
   if (!history) {
     return html`<h1>${name}</h1>
       <${Loading} problem=${loading.problem} />
       ${loading.problem && html`<p><a href="#/spaces">All spaces</a></p>`}`;
   }
-  if (uid && uid !== `${currentUid}`) {
+  if (isOtherSpace) {
     return html`<h1>${name}</h1>
-      <p class="trouble" role="alert">This space was deleted, and its name now belongs to another space.</p>
+      <p class="trouble" role="alert">This page is for a space that was deleted or has another name. This name now belongs to another space.</p>
       <p><a href=${spaceLink(name, currentUid)}>Open the current ${name}</a>, created <${Moment} at=${history.info.created} /></p>`;
   }
   return html`<${SpaceView} key=${currentUid} history=${history} at=${at} select=${(ref) => select(ref)} ...${loading} />`;

@@ -4,7 +4,7 @@ A run backs up the current states, including the writes of an open update, becau
 is rolled back instead, a restore of that run brings its writes back, and nothing can roll them back again.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from datetime import datetime
 
 from msgspec import UNSET
@@ -64,20 +64,24 @@ async def runs_that_made(repository: Repository, backup_id: str) -> list[Run]:
     return runs
 
 
-async def newest_run(repository: Repository, directory: str, is_wanted: Callable[[Run], bool]) -> Run | None:
+async def newest_run(repository: Repository, directory: str, is_wanted: Callable[[Run], Awaitable[bool]]) -> Run | None:
     """Returns the newest intact run of a scope that `is_wanted` accepts."""
     for name in reversed(await run_names(repository, directory)):
         runs, _ = await read_runs(repository, [name])
-        if runs and is_wanted(runs[0]):
+        if runs and await is_wanted(runs[0]):
             return runs[0]
     return None
+
+
+def is_release(update: OpenUpdate) -> bool:
+    return update.keys is not None and update.keys.startswith(ROUTES_PREFIX)
 
 
 def describe(update: OpenUpdate) -> str:
     """Returns a noun phrase for an update. That of a release covers its route, and has its version as the label."""
     details = f"update {update.id}, opened {update.opened}"
-    if update.keys is not None and update.keys.startswith(ROUTES_PREFIX):
-        service = update.keys.removeprefix(ROUTES_PREFIX).removesuffix("/")
+    if is_release(update):
+        service = (update.keys or "").removeprefix(ROUTES_PREFIX).removesuffix("/")
         return f"the release {update.label!r} of {service} ({details})"
     return f"the update {update.label!r} ({details})"
 

@@ -17,7 +17,7 @@ REASON_THINNED_OUT: Final = (
 )
 REASON_GOOD_AFTER_AUTHOR: Final = (
     "it was good again after that author's changes; to restore that later state, omit --by, and to restore the one "
-    "before the changes, set --until to a time before"
+    "before the changes, set --until before the time that `lastgood log` shows for"
 )
 _REASONS: Final = (REASON_MOVED_ITEM, REASON_OTHER_MIGRATIONS, REASON_THINNED_OUT, REASON_GOOD_AFTER_AUTHOR)
 

@@ -1,5 +1,6 @@
 """Operations whose selection or moment may be unintended are refused, and the advice of each refusal works."""
 
+import json
 import os
 import re
 import shlex
@@ -174,6 +175,14 @@ def test_undo_of_a_cleanup_restores_only_its_own_spaces(
     undo[undo.index("--since") + 1] = since  # as if Ann had logged out while the command was running
     user.run(*undo)
     assert [space.name for space in store.spaces()] == sorted(guests)
+
+
+def test_json_output_of_a_cleanup_names_the_spaces_to_restore(user: User, store: Store) -> None:
+    damage(store, "cart:1", "cart:2")
+    result = user.json("delete", "--prefix", "cart:")
+    (user.folder / "FILE").write_text(json.dumps(result))
+    user.run("space", "restore", "--names", "FILE", "--since", result["since"])
+    assert [space.name for space in store.spaces("cart:")] == ["cart:1", "cart:2"]
 
 
 @pytest.fixture

@@ -45,7 +45,7 @@ def test_restore_is_refused_while_its_target_is_in_an_open_update(form, user):
     refusal = user.run(*restore, code=1)
     assert "update confirm" in " ".join(refusal.split()) and user.json("get", f"{prefix}0") == {"bank": 0}
     user.run("backup", "restore", "repo", name, "--drill")
-    user.run(*advice(refusal, r"`lastgood (update abort \d+)`"))
+    user.run(*advice(refusal, r"`lastgood (update abort \S+)`"))
     user.run(*restore)
     assert user.json("get", name) == {"bank": 5000}
 
@@ -86,6 +86,20 @@ def test_backup_needs_no_option_once_a_later_run_has_seen_its_update_confirmed(u
     user.run("backup", "create", "repo", "--prefix", "settled-")
     user.run("backup", "restore", "repo", "settled-1", "--space", "settled-copy")
     assert user.json("get", "settled-copy") == {"balance": 1700}
+
+
+def test_updates_of_what_a_restore_leaves_unchanged_do_not_stop_it(user):
+    for name in ("stall-lost", "stall-busy"):
+        user.run("put", name, '{"gold": 17}')
+    user.run("kv", "put", "stalls/limit", "5")
+    user.run("update", "open", "stall-busy", "--label", "v2", "--deadline", "10m")
+    with lastgood.sync.connect(user.endpoints) as store:
+        store.updates.open(keys="stalls/", label="v2", deadline_s=600)
+    user.run("backup", "create", "repo", "--prefix", "stall-")
+    for options in ([], ["--replace"]):
+        user.run("space", "delete", "stall-lost")
+        user.run("backup", "restore", "repo", "--all", *options)
+        assert user.json("get", "stall-lost") == {"gold": 17}
 
 
 def test_replacing_restore_treats_an_owner_as_a_rollback_does(user):
@@ -143,12 +157,21 @@ def test_support_file_hides_names_even_in_messages(user):
         assert len(set(re.findall(r"\w+-secret", (user.folder / "report.json").read_text()))) == expected_count
 
 
+def test_short_names_do_not_garble_the_support_file(user):
+    for name in ("0", "1", "leader"):
+        user.run("put", name, "{}")
+    user.run("diagnose", "report.json")
+    (node,) = json.loads((user.folder / "report.json").read_text())["nodes"].values()
+    assert node["cluster"]["nodes"][0]["role"] == "leader" and "space-" not in str(node["metrics"])
+    assert all(space["name"].startswith("space-") for space in node["spaces"])
+
+
 def test_only_member_grows_once_its_file_says_to_join(started, tmp_path):
     cluster = started(env={LOCAL_NODE_VARIABLE: ""})
     user = User(cluster, tmp_path)
     node = cluster.node(cluster.add_node())
     add = ["members", "add", node.id, "--raft", node.raft, "--bulk", node.bulk, "--http", node.http]
-    (path,) = advice(user.run(*add, code=1), r"set `join = true` in (\S+);")
+    (path,) = advice(user.run(*add, code=1), r"set `join = true` in (\S+), above")
     assert len(user.json("status")["nodes"]) == 1
     settings = cluster.folder / "n1/node.toml"
     assert settings.samefile(path)

@@ -98,6 +98,11 @@ def test_field_is_rolled_back_across_a_migration_only_on_request(user: User, sto
     store.put("farm-migrated", {"money": 500, "migrations_applied": 2})
     user.run("rollback", result["undo"])
     assert store.get("farm-migrated") == {"money": -1, "migrations_applied": 2}
+    farm = store.space("farm-migrated")
+    with pytest.raises(lastgood.Conflict, match="across_migrations"):
+        farm.rollback("version:1", only="money")
+    farm.rollback("version:1", only="money", across_migrations=True)
+    assert farm.load()["money"] == 500
 
 
 def test_spaces_are_reported_if_their_repair_was_undone_within_the_period(user: User, store: Store) -> None:
@@ -114,7 +119,7 @@ def test_spaces_are_reported_if_their_repair_was_undone_within_the_period(user: 
     command = "rollback", "--where", "gold < 0", "--only", "gold", "--since", since
     skipped = run_refused(user, *command, "--prefix", "vault-", "--by", "game 2", "--until", now(store))
     assert re.findall(r"vault-\w+", skipped) == ["vault-1", "vault-2"]
-    assert "omit --by" in skipped and "set --until to a time before version:3" in skipped
+    assert "omit --by" in skipped and "`lastgood log` shows for version:3" in skipped
     user.run(*command, "--prefix", "vault-1")
     user.run(*command, "--prefix", "vault-2", "--by", "game 2", "--until", until)
     assert [row.state["gold"] for row in store.states("vault-")] == [7, 100, -100]

@@ -8,7 +8,8 @@ import builtins
 import json
 import re
 import tomllib
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import partial
 from typing import Any, Final
 
 from lastgood_server.cluster.config import PATH_SETTINGS, NodeConfig
@@ -30,6 +31,8 @@ SECRET_PATTERN: Final = re.compile(
     """,
     re.VERBOSE,
 )
+NAME_FIELDS: Final = frozenset({"name", "space", "spaces", "prefix", "keys"})
+UNMISTAKABLE_NAME_CHARS: Final = 12
 # A name in a message or a URL. It may belong to a space that the listing omits, or to a key.
 NAME_IN_TEXT: Final = re.compile(
     r"""\b(?:space|key|prefix|route) (?:'([^']+)'|"([^"]+)")|/v1/spaces/([^/?\s]+)|/v1/kv/([^?\s]+)"""
@@ -102,21 +105,34 @@ def without_secrets(value: Any) -> Any:
 
 
 def without_names(value: Any, names: Iterable[str]) -> Any:
-    """Returns the document with these names replaced by `space-1`, `space-2` …"""
+    """Returns the document with these names replaced by `space-1`, `space-2` …
+
+    A short name such as `1` or `leader` is replaced only where it can be a name, and not in metrics or other values.
+    """
     aliases = {name: f"space-{number}" for number, name in enumerate(sorted(set(names) - {""}), 1)}
-    if not aliases:
-        return value
-    longest_first = sorted(aliases, key=len, reverse=True)
-    pattern = re.compile(rf"(?<![\w.-])(?:{'|'.join(map(re.escape, longest_first))})(?![\w-])")
 
-    def replace_names(value: Any) -> Any:
-        if isinstance(value, str):
-            return pattern.sub(lambda match: aliases[match[0]], value)
+    def make_replacer(replaced_names: Iterable[str]) -> Callable[[str], str]:
+        alternatives = "|".join(map(re.escape, sorted(replaced_names, key=len, reverse=True))) or "(?!)"
+        return partial(re.compile(rf"(?<![\w.-])(?:{alternatives})(?![\w-])").sub, lambda match: aliases[match[0]])
+
+    replace_all = make_replacer(aliases)
+    replace_words = make_replacer(name for name in aliases if not name.isdigit())
+    replace_long = make_replacer(name for name in aliases if len(name) >= UNMISTAKABLE_NAME_CHARS)
+
+    def replace_names(value: Any, field: str) -> Any:
         if isinstance(value, dict):
-            return {name: replace_names(child) for name, child in value.items()}
-        return [replace_names(child) for child in value] if isinstance(value, list) else value
+            return {name: replace_names(child, name) for name, child in value.items()}
+        if isinstance(value, list):
+            return [replace_names(child, field) for child in value]
+        if not isinstance(value, str):
+            return value
+        if field in NAME_FIELDS and value in aliases:
+            return aliases[value]
+        if field == "metrics" or " " not in value:
+            return replace_long(value)
+        return replace_long(replace_words(NAME_IN_TEXT.sub(lambda match: replace_all(match[0]), value)))
 
-    return replace_names(value)
+    return replace_names(value, "")
 
 
 def names_in(value: Any) -> Iterator[str]:
