@@ -8,6 +8,7 @@ import pytest
 
 import lastgood
 from lastgood_server.cluster.config import LOCAL_NODE_VARIABLE
+from tests.system.contract_client import Client
 from tests.system.users import User
 
 pytestmark = pytest.mark.cluster
@@ -93,8 +94,7 @@ def test_updates_of_what_a_restore_leaves_unchanged_do_not_stop_it(user):
         user.run("put", name, '{"gold": 17}')
     user.run("kv", "put", "stalls/limit", "5")
     user.run("update", "open", "stall-busy", "--label", "v2", "--deadline", "10m")
-    with lastgood.sync.connect(user.endpoints) as store:
-        store.updates.open(keys="stalls/", label="v2", deadline_s=600)
+    Client({"n1": user.endpoints[0]}).good("POST", "/v1/updates", {"keys": "stalls/", "label": "v2", "deadline_s": 600})
     user.run("backup", "create", "repo", "--prefix", "stall-")
     for options in ([], ["--replace"]):
         user.run("space", "delete", "stall-lost")
