@@ -40,6 +40,7 @@ class Rebuilder:
     was_json: bool
     awaits_migration: bool  # the state is older than the codec, and keeps its shape for a migration
     encoded_bytes: EncodedBytes | None  # None if all bytes are stored as bytes
+    validated_copies: dict[int, Any]  # by a model's ID, the copy that has the changes of its validators
     rebuilt_values: list[tuple[Path, Any]] = dataclasses.field(default_factory=list)
     """All objects and containers of the changed state."""
     differs_from_class: bool = False  # set once an undeclared field has been added, or a declared one omitted
@@ -74,11 +75,12 @@ class Rebuilder:
 
     def _rebuild_model(self, model: Any, path: Path) -> Any:
         self.has_models = True
-        form = saved_form(model)
+        validated = self.validated_copies.get(id(model), model)
+        form = saved_form(validated)
         if self.encoded_bytes is not None:
             origin = self.origins.objects.get(id(model))
             _, stored_root = self.origins.json_values.get(id(model), (None, None))
-            self.encoded_bytes.add_model(model, form, origin.stored if origin else {"root": stored_root}, path)
+            self.encoded_bytes.add_model(validated, form, origin.stored if origin else {"root": stored_root}, path)
         if isinstance(form, dict) and not model.__pydantic_root_model__:
             return self._rebuild_object(model, form, path)
         return self.rebuild(form, path)
@@ -106,8 +108,9 @@ class Rebuilder:
         if origin is None:
             return rebuilt_fields
         fits_encoding = origin.encoding in (self.encoding, Kind.JSON) or self.encoding is Kind.PLAIN
+        validated = self.validated_copies.get(id(instance), instance)
         for name, form in origin.stored_forms.items() if fits_encoding else ():
-            if name in rebuilt_fields and rebuilt_fields[name] != origin.stored[name] and form.is_unchanged(instance):
+            if name in rebuilt_fields and rebuilt_fields[name] != origin.stored[name] and form.is_unchanged(validated):
                 rebuilt_fields[name] = origin.stored[name]
                 self.differs_from_class = True
         omitted_defaults = origin.unstored_defaults.items() if self.omits_defaults else ()
@@ -126,7 +129,7 @@ class Rebuilder:
                 location = path_text((*path, name))
                 raise Unsavable(
                     f"cannot change {location}: the state's schema lacks this field, and may store it under "
-                    f"another name, such as {next(iter(origin.undeclared))!r}; pass the current codec to change()",
+                    f"another name, such as {next(iter(origin.undeclared))!r}; pass the current codec",
                     path=location,
                 )
         if origin.undeclared:

@@ -62,8 +62,10 @@ def exceeds_float_precision(value: Any) -> bool:
 
 
 def is_printed_float(number: float) -> bool:
-    """Returns whether a number is only a float that was written with 17 digits, as C and PHP do."""
-    return to_decimal(number) == Decimal(f"{float(number):.17g}")
+    """Returns whether a number is only a float that was written with 17 or more digits, as C and PHP do."""
+    value = to_decimal(number)
+    digit_counts = 17, max(17, len(value.as_tuple().digits))
+    return any(value == Decimal(f"{float(number):.{count}g}") for count in digit_counts)
 
 
 def has_long_numbers(json: bytes | memoryview) -> bool:

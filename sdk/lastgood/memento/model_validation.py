@@ -6,6 +6,7 @@ loses is just as stable, so each changed field must also have reached the valida
 """
 
 import dataclasses
+from copy import copy
 from datetime import date, datetime, time, timedelta
 from enum import Enum
 from typing import Any, Final
@@ -36,31 +37,33 @@ def dump_model(model: Any) -> Any:
     return data
 
 
-def apply_validators(state: Any) -> Any:
+def apply_validators(state: Any, copies: dict[int, Any] | None) -> Any:
     """Returns a state as it would be loaded, and copies the changes of validators into its models. Raises Unsavable.
 
-    Nested objects keep their identity and their place, by which `change` finds their undeclared fields.
+    Nested objects keep their identity and their place, by which `change` finds their undeclared fields. With `copies`,
+    the state is not modified: a shallow copy of each model, which is added under the model's ID, gets the changes.
     """
     if type(state) is dict:
-        return {key: apply_validators(item) for key, item in state.items()}
+        return {key: apply_validators(item, copies) for key, item in state.items()}
     if type(state) in (list, tuple):
-        return type(state)(map(apply_validators, state))
+        return type(state)(apply_validators(item, copies) for item in state)
     if not is_model(type(state)):
         return state
     validated, _ = _validate(state)
     for name in _changed_fields(state, validated):
         values = [*leaves(getattr(state, name)), *leaves(getattr(validated, name))]
         if any(is_model(type(value)) or dataclasses.is_dataclass(value) for value in values):
-            apply_validators(list(leaves(getattr(state, name))))
+            apply_validators(list(leaves(getattr(state, name))), copies)
         elif not state.model_config.get("frozen"):
-            state.__dict__[name] = getattr(validated, name)
+            target = state if copies is None else copies.setdefault(id(state), copy(state))
+            target.__dict__[name] = getattr(validated, name)
     return validated
 
 
 def check_loads_as_expected(state: Any, expected: Any, loaded: Any, name: str) -> None:
     """Raises Unsavable unless `loaded` equals `expected`, the earlier result of `apply_validators` for `state`."""
     if differences := list(find_differences(expected, loaded, name, is_exact=False)):
-        expected_now = apply_validators(state)
+        expected_now = apply_validators(state, {})
         clock_paths = {difference.path for difference in find_differences(expected, expected_now, name, is_exact=False)}
         for difference in differences:
             if difference.path not in clock_paths:

@@ -15,6 +15,7 @@ from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
 from functools import lru_cache
+from itertools import takewhile
 from typing import Any, Final
 from uuid import UUID
 
@@ -106,6 +107,25 @@ def accepted_names(cls: Any) -> dict[str, list[str]]:
 def alternative_names(cls: Any) -> dict[str, str]:
     """Maps the other names under which the fields of a model may be stored to those in its node."""
     return {other: first for first, *others in accepted_names(cls).values() for other in others}
+
+
+@lru_cache(maxsize=256)
+def unsaved_paths(cls: Any) -> list[list[Any]]:
+    """Returns the places in stored data that a pydantic class declares, but does not write.
+
+    These are its computed and excluded fields, and each `AliasPath` that validation prefers to the written name.
+    """
+    if not is_model(cls):
+        return [[name] for name in getattr(getattr(cls, "__pydantic_decorators__", None), "computed_fields", ())]
+    paths = [[key] for name, field in cls.model_computed_fields.items() for key in (name, field.alias) if key]
+    for name, field in cls.model_fields.items():
+        alias = field.validation_alias if cls.model_config.get("validate_by_alias", True) else None
+        choices = getattr(alias, "choices", [alias])
+        if field.exclude:
+            paths += [getattr(choice, "path", [choice]) for choice in (*choices, name) if choice]
+        else:
+            paths += [choice.path for choice in takewhile(lambda choice: hasattr(choice, "path"), choices)]
+    return paths
 
 
 @lru_cache(maxsize=256)
