@@ -18,6 +18,7 @@ from lastgood.memento.mirrors import is_model
 from lastgood.memento.models import class_node
 
 _NODES_WITH_FIELDS: Final = (*OBJECT_NODES, inspect.NamedTupleType)
+_SCALAR_NODES: Final = (inspect.IntType, inspect.FloatType, inspect.BoolType, inspect.StrType)
 
 
 def may_have_undeclared(declared_type: Any, stored: Memento) -> bool:
@@ -38,7 +39,7 @@ def _outline_of(declared_type: Any, skipped_type: Any) -> Any:
     def outline(node: Any) -> Any:
         node = _expanded(node)
         if not _may_hold_objects(node):
-            return skipped_type
+            return Any if isinstance(node, _SCALAR_NODES) else skipped_type  # decoding is cheaper than a `Raw`
         if isinstance(node, inspect.UnionType):
             options = [outline(option) for option in node.types if _may_hold_objects(option)]
             return reduce(or_, options) | str | float | None
