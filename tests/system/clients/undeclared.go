@@ -138,6 +138,9 @@ func expectOne[State any](stored, expected string, modify func(State) State) {
 		both = "null"
 	}
 	expect("["+stored+",null]", both, func(a, _ *State) { *a = modify(*a) })
+	if expected != "" {
+		expectSaves(stored, expected, 0, func(s *State) any { *s = modify(*s); return s }, func(s *State) any { return s })
+	}
 }
 
 func replacedValues() {
@@ -278,6 +281,10 @@ func saves() {
 		func(p *player) any { p.Bag = append(p.Bag, item{ID: 2}); return p })
 	expectSaves(`{"gems":5,"bag":[{"n":1,"rune":"a"},{"n":2,"rune":"b"}]}`, `{"gems":5,"bag":[{"n":7},{"n":8}]}`, 1,
 		func(p *player) any { p.Bag = []item{{N: 7}, {N: 8}}; return p })
+	expectSaves(`{"hand":{"n":1,"x":1}}`, `{"extra":{"n":2,"x":1}}`, 0,
+		func(p *player) any { p.Hand, p.Extra = nil, p.Hand; return p },
+		func(p *player) any { p.Extra.(*item).N++; return p })
+	expectSaves(`[{"X":1,"z":1},{"X":2,"z":2}]`, `[{"X":2}]`, 1, func(s *[]unit) any { (*s)[0].X++; return (*s)[:1] })
 }
 
 func main() {

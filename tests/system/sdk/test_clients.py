@@ -855,6 +855,34 @@ def test_go_recognizes_a_value_by_its_goroutine(scenario_command):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    "scenario",
+    [
+        "many-requests",
+        "slow-request",
+        "very-slow-request",
+        "states-of-one-goroutine",
+        "autosave-beside-spectators",
+        "copies-of-each-load",
+        "refresh-of-forgotten-state",
+        "retry-of-first-pointer-copy",
+        "single-decoding",
+        "private-copy",
+        "displaced-state",
+        "discarded-loads",
+    ],
+)
+def test_go_handle_stays_correct_and_small_however_it_is_shared(built, scenario):
+    assert run_scenario([*built(GO, "handles"), scenario]) == ([], 0)
+
+
+@pytest.mark.slow
+@scenarios_of(JAVASCRIPT)
+def test_earlier_loads_do_not_prevent_saving_a_copy_and_then_its_original(scenario_command):
+    assert run_scenario(scenario_command("copy-after-earlier-loads")) == (["12"], 0)
+
+
+@pytest.mark.slow
 @scenarios_of(JAVASCRIPT)
 def test_outdated_object_is_refused_by_every_handle_unless_its_room_is_new_or_another(scenario_command):
     assert run_scenario(scenario_command("other-handle")) == (["ok", "conflict", "ok"], 0)
