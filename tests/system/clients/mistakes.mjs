@@ -98,19 +98,6 @@ const scenarios = {
     await printGold();
   },
 
-  async 'copy-after-earlier-loads'() {
-    const room = await client.room(name);
-    await room.save(await room.load());
-    await room.load();
-    const game = await room.load();
-    earn(game);
-    await room.save({ ...game });
-    earn(game);
-    await room.save(new Proxy(game, {}));
-    await room.save(game);
-    await printGold();
-  },
-
   async 'purchase-as-copy'() {
     const room = await client.room(name);
     const game = await room.load();

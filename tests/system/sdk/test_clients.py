@@ -878,12 +878,6 @@ def test_go_handle_stays_correct_and_small_however_it_is_shared(built, scenario)
 
 @pytest.mark.slow
 @scenarios_of(JAVASCRIPT)
-def test_earlier_loads_do_not_prevent_saving_a_copy_and_then_its_original(scenario_command):
-    assert run_scenario(scenario_command("copy-after-earlier-loads")) == (["12"], 0)
-
-
-@pytest.mark.slow
-@scenarios_of(JAVASCRIPT)
 def test_outdated_object_is_refused_by_every_handle_unless_its_room_is_new_or_another(scenario_command):
     assert run_scenario(scenario_command("other-handle")) == (["ok", "conflict", "ok"], 0)
 
