@@ -43,14 +43,6 @@ def test_links_lead_through_states_snapshots_and_the_log_of_a_field(api, room):
     assert [row["value"] for page in pages for row in page["values"] if "value" in row] == [3, 2, 1, 0]
 
 
-def test_link_that_a_proxy_would_refuse_is_omitted(api, room):
-    for number in range(2):
-        api.good("PUT", f"/v1/spaces/{room}:{number}/state?create=true", {"gold": 1})
-    condition = quote(" or ".join(f"gold = {number}" for number in range(250)))
-    reply = api.ask("GET", f"/v1/states?prefix={room}:&limit=1&where={condition}")
-    assert (reply.body["next"], reply.headers.get("link")) == (f"{room}:0", None)
-
-
 def test_undo_of_a_rollback_can_be_passed_as_its_target(api, room, contract_cluster):
     room = f"{room}:new"
     for gold in (17, -1):

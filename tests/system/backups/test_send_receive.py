@@ -121,16 +121,14 @@ def test_diverged_space_is_replaced_only_on_request(user: User) -> None:
     assert user.root("d") == before
 
 
-def test_stream_may_reuse_the_name_of_a_space_deleted_during_an_update(user: User) -> None:
+def test_stream_may_not_reuse_the_name_of_a_space_deleted_during_an_update(user: User) -> None:
     fill(user.endpoints, "tried", 1, seed=3)
     user.run("send", "tried@one", "one.lgs")
     update = user.json("update", "open", "tried", "--label", "v2", "--deadline", "5m")["id"]
     before = user.root("tried")
     assert f"and so does update {update} unless it is confirmed" in user.run("space", "delete", "tried")
     assert user.json("space", "list", "--deleted")[0]["held_by"] == update
-    done = user.json("receive", "one.lgs")
-    assert done["root"] == user.json("snapshot", "show", "tried", str(done["snapshot"]))["root"] != before
-    user.run("space", "delete", "tried")
+    assert user.json("receive", "one.lgs", code=1)["error"]["code"] == "update_in_progress"
     assert user.json("update", "abort", "tried")["notice"].endswith("came back: 1")
     assert user.root("tried") == before
 

@@ -48,7 +48,7 @@ async def test_full_collection_runs_between_opening_and_listening(monkeypatch: p
     )
     monkeypatch.setattr(node_main, "NodeRuntime", Node)
     monkeypatch.setattr(node_main, "gc", collector)
-    assert await node_main.run(SimpleNamespace(data=tmp_path), None, SlowStartReporter(str(tmp_path))) == 0
+    assert await node_main.run(SimpleNamespace(data=tmp_path), None, None, SlowStartReporter(str(tmp_path))) == 0
     begins = ["lets be", "opens", "collects", "freezes", "looks again"]
     assert steps == [*begins, "listens", "drains", "stops"]
 
