@@ -52,7 +52,9 @@ async def test_example_scripts_repair_five_incidents_under_load(started, tmp_pat
             words = [name, "--prefix", game.prefix, "--since", since, "--until", until, "--run", incident.command]
             words += ["--exact-steps", "--step-fields", incident.step_fields] if incident.step_fields else []
             assert (await command(*words))["changed"] == [room.name for room in hit]
-            again = await game.store.repair(name, lambda case: case["now"], prefix=game.prefix, since=since)
+            again = await game.store.repair(
+                name, lambda case: case["now"], prefix=game.prefix, since=since, until=until
+            )
             assert (again.changed, again.earlier) == ([], len(hit))
             await game.turns(1)
             await game.stop()
