@@ -134,6 +134,19 @@ func main() {
 			report("ok", room.Save(ctx, &game))
 		}
 		printGold()
+	case "refresh-and-pause":
+		room := must(client.Room(ctx, name))
+		var game, fresh, other state
+		must(room.Load(ctx, &game))
+		must(0, room.Change(ctx, &other, func() error { other.Gold++; return nil }))
+		report("ok", room.Save(ctx, &game))
+		must(room.Load(ctx, &fresh))
+		game = fresh
+		must(room.Load(ctx, &other))
+		other.Gold++
+		must(0, room.Save(ctx, &other))
+		report("ok", room.Save(ctx, &game))
+		printGold()
 	case "copy":
 		room := must(client.Room(ctx, name))
 		var game state

@@ -86,6 +86,19 @@ const scenarios = {
     await printGold();
   },
 
+  async 'refresh-and-pause'() {
+    const room = await client.room(name);
+    const game = await room.load();
+    await room.change(earn);
+    await report(() => room.save(game));
+    Object.assign(game, await room.load());
+    const other = await room.load();
+    earn(other);
+    await room.save(other);
+    await report(() => room.save(game));
+    await printGold();
+  },
+
   async copy() {
     const room = await client.room(name);
     const game = await room.load();

@@ -840,6 +840,7 @@ def test_go_get_reports_a_rounded_number(scenario_command, rooms):
         ("shared", ["ok", "conflict", "conflict", "11"]),
         ("concurrent", ["18"]),
         ("refresh", ["conflict", "ok", "conflict", "ok", "14"]),
+        ("refresh-and-pause", ["conflict", "conflict", "12"]),
         ("copy", ["14"]),
         ("purchase-as-copy", ["conflict"]),
     ],
