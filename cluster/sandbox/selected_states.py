@@ -11,6 +11,7 @@ from lastgood.memento import exact
 from lastgood.memento.anything import decode_exact_state
 from lastgood.memento.frame import Kind, Memento, MementoError
 from lastgood.memento.placing import payload_as_bytes
+from lastgood.states.differences import find_type_changes
 from lastgood.states.fields import NOT_FINITE, is_same, json_of, stringify_non_finite
 from lastgood.states.selection import Selection
 
@@ -79,7 +80,9 @@ class SelectedState:
             return False
         try:  # the order of keys or the spelling of numbers may be the only difference
             has_same_values = self._whole == other._whole and is_same(self._whole, other._whole)
-            return not has_same_values and self._whole_json != other._whole_json
+            return not has_same_values and (
+                self._whole_json != other._whole_json or bool(find_type_changes(other._whole, self._whole, 1))
+            )
         except MementoError, ValueError, RecursionError:
             return True
 

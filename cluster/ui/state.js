@@ -44,11 +44,15 @@ export function StateViewer({ space, at, lvc, length }) {
 const renderSide = (change, side, charsMax) =>
   side in change ? formatValue(change[side], charsMax) : html`<span class="dim">absent</span>`;
 
+/** Names the types of a change that the values alone do not show, such as from a Decimal to its text. */
+const TypeChange = ({ change }) => change.types && html` <span class="dim">(${change.types.join(" → ")})</span>`;
+
 /** Fields that differ, in one line: `gold: 17 → -1`. */
 export const FieldChanges = ({ changes, more }) => html`<span class="fields">${changes.map((change, index) => html`
   <span key=${change.path}>
     ${index > 0 && ", "}${formatPath(change.item_path ?? change.path)}: ${
-      renderSide(change, "before", INLINE_VALUE_CHARS)} → <b>${renderSide(change, "after", INLINE_VALUE_CHARS)}</b></span>`)}
+      renderSide(change, "before", INLINE_VALUE_CHARS)} → <b>${renderSide(change, "after", INLINE_VALUE_CHARS)}</b><${
+      TypeChange} change=${change} /></span>`)}
   ${more && " …"}</span>`;
 
 /**
@@ -100,7 +104,7 @@ const ValueCell = ({ change, side }) => html`<td>${side in change
 const ChangeTable = ({ changes, columns }) => changes.length > 0 && html`<div class="wide diff"><table class="changes">
   <thead><tr><th>Field</th>${columns.map((column) => html`<th>${column}</th>`)}</tr></thead>
   <tbody>${changes.map((change) => html`<tr key=${change.path}>
-    <th scope="row">${unbrokenWords(formatPath(change.item_path ?? change.path), /(?<=\/)/)}</th>
+    <th scope="row">${unbrokenWords(formatPath(change.item_path ?? change.path), /(?<=\/)/)}<${TypeChange} change=${change} /></th>
     <${ValueCell} change=${change} side="before" /><${ValueCell} change=${change} side="after" />
   </tr>`)}</tbody>
 </table></div>`;

@@ -7,6 +7,7 @@ import subprocess
 import sys
 import threading
 import time
+from decimal import Decimal
 from pathlib import Path
 
 import msgspec
@@ -246,6 +247,23 @@ def test_log_without_a_path_shows_differences_on_a_terminal(user: User, space: s
     assert lines[1:4:2] == ["  gold: 25 → -5", "  gold: 20 → 25"]
     for limit in (1, 2, 3):
         assert user.run("log", space, "--limit", str(limit)).splitlines() == lines[: 2 * limit]
+
+
+def test_log_and_diff_show_a_change_of_type(user: User, space: str, monkeypatch) -> None:
+    with lastgood.sync.connect(user.endpoints) as store:
+        room = store.space(space)
+        room.save({"wallet": Decimal("1.50"), "tags": {1, 2}, "visits": 1})
+        room.save({"wallet": "1.50", "tags": [2, 1], "visits": 2})
+        newest, oldest = room.log("wallet")
+        assert ([change.types for change in newest.type_changes], oldest.lvc) == ([["Decimal", "str"]], 1)
+        assert [change.types for change in room.diff_state("version:1").changes if change.path == "/wallet"] == [
+            ["Decimal", "str"]
+        ]
+    assert '"1.50" (Decimal → str)' in user.run("log", space, "wallet").splitlines()[0]
+    changes = ["tags: [1,2] → [2,1] (set[int] → list)", "visits: 1 → 2", 'wallet: "1.50" → "1.50" (Decimal → str)']
+    assert sorted(user.run("diff", space, "version:1").splitlines()) == changes
+    monkeypatch.setattr(Output, "terminal", property(lambda _: True, lambda *_: None), raising=False)
+    assert sorted(map(str.strip, user.run("log", space, "--limit", 1).splitlines()[1:])) == changes
 
 
 def test_bisect_finds_the_first_bad_change(user: User, tmp_path, space: str) -> None:
