@@ -7,6 +7,7 @@ has been deleted.
 import asyncio
 from collections.abc import Callable
 from functools import partial
+from sys import maxsize
 from typing import Final, NamedTuple
 from urllib.parse import urlencode
 
@@ -83,15 +84,17 @@ class SnapshotListings:
         """Returns the next matching snapshots and the new cursor, which is None at the end. It always advances."""
         reader = self._machine.snapshot_reader
         # The cursor "NAME/ID" sorts as (name, -id). "NAME" sorts as (name, 0), after all snapshots of that space.
-        cursor_sort_key = cursor_position(cursor or "")
+        start_name, negated_id = cursor_position(cursor or "")
         deadline_s = self._now() + CHUNK_TIME_LIMIT_S
-        start_name, _ = cursor_sort_key
         names = reader.names_from(start_name, args.prefix, CHUNK_SPACES_MAX + 1)
         rows: list[ListedSnapshot] = []
+        may_have_label = None if args.label is None else reader.label_test(args.label.removeprefix("@"))
         for name in names[:CHUNK_SPACES_MAX]:
-            if cursor_position(name) == cursor_sort_key:
+            if name == start_name and not negated_id:
                 continue  # the previous chunk completed this space
-            for info, root in reader.matching(name, partial(_matches, args, cursor_sort_key, name)):
+            before_id = -negated_id if name == start_name else maxsize
+            may_match = may_have_label is None or may_have_label(name)
+            for info, root in reader.matching(name, partial(matches_filters, args), before_id) if may_match else ():
                 if len(rows) == limit:
                     return rows, cursor
                 rows.append(ListedSnapshot(info, root))
@@ -106,11 +109,6 @@ class SnapshotListings:
 def matches_filters(args: ListAllSnapshots | ListSnapshots, info: SnapshotInfo) -> bool:
     has_label = args.label is None or args.label.removeprefix("@") == info.label
     return has_label and args.kind in (None, info.kind)
-
-
-def _matches(args: ListAllSnapshots, cursor_sort_key: tuple[str, int], name: str, info: SnapshotInfo) -> bool:
-    is_after_cursor = (name, -info.id) > cursor_sort_key  # the snapshots of a space are listed newest first
-    return matches_filters(args, info) and is_after_cursor
 
 
 def _merge(rows: list[ListedSnapshot], hashed: list[Snapshot]) -> list[Snapshot]:

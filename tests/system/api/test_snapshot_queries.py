@@ -46,6 +46,32 @@ def test_pagination_is_stable_across_nodes_while_spaces_are_created_and_deleted(
     assert [(row["space"], row["id"]) for row in rows] == [(snapshot.space, snapshot.id) for snapshot in expected]
 
 
+def test_pages_continue_across_gaps_in_the_snapshot_ids(contract_cluster, store, prefix):
+    room = store.space(prefix, create=True, policy=lastgood.Policy(ring=100))
+    snapshots = [room.snapshot(f"v{number % 3}") for number in range(45)]
+    for snapshot in snapshots[10:14] + snapshots[40:41]:
+        room.delete_snapshot(snapshot)
+    expected = list(room.snapshots())
+    assert list(store.snapshots(prefix)) == expected
+    for cursor in (0, 1, 11, 13, 15, 41, 46, 99):
+        with urlopen(f"{contract_cluster.endpoints[0]}/v1/snapshots?prefix={prefix}&after={prefix}/{cursor}") as page:
+            assert [row["id"] for row in json.load(page)["snapshots"]] == [
+                row.id for row in expected if row.id < cursor
+            ]
+
+
+def test_label_is_found_whether_or_not_the_spaces_have_applied_their_bulk_snapshots(store, prefix):
+    rooms = [store.space(f"{prefix}{group}-{number}", create=True) for group in "ab" for number in range(150)]
+    rooms[7].snapshot("rare")
+    store.snapshot_many(prefix=prefix, label="all")
+    store.snapshot_many(prefix=f"{prefix}b-", label="rare")
+    store.space(f"{prefix}b-later", create=True)
+    for label, count in (("rare", 151), ("all", 300), ("none", 0)):
+        rows = list(store.snapshots(prefix, label=label))
+        assert len(rows) == count
+        assert rows == [row for row in store.snapshots(prefix) if row.label == label]
+
+
 def test_space_reports_the_counters_that_determine_its_next_snapshot(store, prefix):
     room = store.space(prefix, create=True)
     room.snapshot()
