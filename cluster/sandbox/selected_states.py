@@ -6,11 +6,13 @@ from functools import cached_property, lru_cache
 from typing import Any, Final, TypedDict
 
 import msgspec
+from isal.isal_zlib import crc32
 
 from lastgood.memento import exact
-from lastgood.memento.anything import decode_exact_state
-from lastgood.memento.frame import Kind, Memento, MementoError
+from lastgood.memento.anything import GENERIC_DECODERS, VALUE_SCHEMA, decode_exact_state, pack_json_text
+from lastgood.memento.frame import Kind, Memento, MementoError, encode_memento_header
 from lastgood.memento.placing import payload_as_bytes
+from lastgood.memento.plain import pack_plain
 from lastgood.states.differences import find_type_changes
 from lastgood.states.fields import NOT_FINITE, is_same, json_of, stringify_non_finite
 from lastgood.states.selection import Selection
@@ -69,12 +71,12 @@ class SelectedState:
 
     def __init__(self, memento: Memento, decoder: FieldDecoder) -> None:
         self._memento = memento
-        self._selected = _for_display(decoder.decode(memento), memento)
-        self.json = json_of(self._selected)
+        self.selected = _for_display(decoder.decode(memento), memento)
+        self.json = json_of(self.selected)
 
     def differs_from(self, other: SelectedState) -> bool:
         """Compares the whole states, so that the log lists the same versions as one without a selection."""
-        if self.json != other.json and self._selected != other._selected:
+        if self.json != other.json and self.selected != other.selected:
             return True
         if self._memento.kind is other._memento.kind and self._payload == other._payload:
             return False
@@ -97,6 +99,30 @@ class SelectedState:
     @cached_property
     def _whole_json(self) -> bytes:
         return json_of(self._whole)
+
+
+class PackedState(SelectedState):
+    """One version of a state, and the JSON of its memento, or of one that has only the selected fields."""
+
+    def __init__(self, memento: Memento, decoder: FieldDecoder | None) -> None:
+        self._memento = memento
+        self.selected = None if decoder is None else decoder.decode(memento)
+        self.json = memento_json(memento if decoder is None else pack_part(self.selected, memento))
+
+    def differs_from(self, other: SelectedState) -> bool:
+        if self._memento.kind in GENERIC_DECODERS and other._memento.kind in GENERIC_DECODERS:
+            return super().differs_from(other)
+        return self.json != other.json
+
+
+def pack_part(part: Any, state: Memento) -> Memento:
+    """Packs a part of a decoded state without changing its types or its numbers."""
+    return pack_json_text(exact.encode(part)) if state.kind is Kind.JSON else pack_plain(part, VALUE_SCHEMA, exact=True)
+
+
+def memento_json(memento: Memento) -> bytes:
+    """Returns a JSON string with the memento in base64."""
+    return msgspec.json.encode(encode_memento_header(memento, crc32) + memento.payload)
 
 
 def _for_display(value: Any, memento: Memento) -> Any:

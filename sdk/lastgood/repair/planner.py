@@ -18,13 +18,13 @@ from lastgood.repair.phases import ChangePlan, Transform
 from lastgood.repair.protocols import RepairHandle
 from lastgood.repair.responses import restore_types
 from lastgood.repair.saved import SavedState
-from lastgood.repair.schemas import schema_source
+from lastgood.repair.schemas import pack_repaired
 from lastgood.repair.script_runners import ScriptRunner
 from lastgood.repair.spool import Spool
 from lastgood.repair.step_sample import StepSample
+from lastgood.repair.typed import TypedFunction
 from lastgood.repair.versions import find_rollback_targets
 from lastgood.repair.window import RepairOptions, RepairWindow, VersionSpan
-from lastgood.states.fields import is_same
 
 
 @dataclass
@@ -32,7 +32,7 @@ class RepairPlanner:
     window: RepairWindow
     options: RepairOptions
     sample: StepSample
-    runner: ScriptRunner
+    runner: ScriptRunner | TypedFunction
     spool: Spool
     caveats: Caveats
     concurrency: Concurrency
@@ -77,7 +77,14 @@ class RepairPlanner:
         check_rollbacks = partial(self._check_rollbacks, before_lvc)
         await check_rollbacks(space)
         history = await read_history(
-            space, self.spool, span.before, span.after, span.predecessors, steps=self._wants_steps, sample=sample
+            space,
+            self.spool,
+            span.before,
+            span.after,
+            span.predecessors,
+            steps=self._wants_steps,
+            sample=sample,
+            is_typed=isinstance(self.runner, TypedFunction),
         )
         if self._wants_steps and span.after is not None:
             async with self.concurrency.history_reads:
@@ -85,7 +92,7 @@ class RepairPlanner:
         if history.is_thinned:
             self._record_thinning(space.name)
         steps_reach_now = self._wants_steps and self.options.until is None
-        prepare = partial(_prepare_transform, self.runner, history, self.caveats, after_is_now=steps_reach_now)
+        prepare = partial(self._prepare_transform, history, after_is_now=steps_reach_now)
         extend_history = partial(self._extend_history, history) if steps_reach_now else None
         return ChangePlan(prepare, check_rollbacks, info.uid, info.epoch, extend_history, before_lvc=before_lvc)
 
@@ -107,29 +114,39 @@ class RepairPlanner:
         if self.options.exact_steps:
             raise Leave("its history has been thinned, so steps are missing")
 
+    def _prepare_transform(self, history: SpaceHistory, *, after_is_now: bool) -> Transform:
+        """Returns a function that runs the user's code on a current state. All calls share the decoded history."""
+        before, after, *deleted_states = history.states()
 
-def _prepare_transform(
-    runner: ScriptRunner, history: SpaceHistory, caveats: Caveats, *, after_is_now: bool
-) -> Transform:
-    """Returns a function that runs the user's code on a current state. The history is decoded once for all calls."""
-    before, after, *deleted_states = history.states()
+        async def transform(now: SavedState) -> Memento | None:
+            states = [before, now if after_is_now else after, *deleted_states]
+            try:
+                if isinstance(self.runner, TypedFunction):
+                    # With `step_fields`, even whole steps are plain, so that the function receives only one form.
+                    new = await self.runner.repair(history, states, now, has_plain_steps=bool(self.sample.fields))
+                else:
+                    new = await _repair_as_json(self.runner, history, states, now)
+                    self.caveats.record_type_change(history.space, before, now, is_repaired=new is not None)
+            except Exception as error:
+                if history.sample.fields:
+                    error.add_note(f"the steps contained only these fields: {history.sample.fields}")
+                raise
+            if new is not None:
+                self.caveats.record_if_across_migration(history.space, now, *states)
+            return new
 
-    async def transform(now: SavedState) -> Memento | None:
-        states = [before, now if after_is_now else after, *deleted_states]
-        input_pieces = partial(history.input_pieces, states, now)
-        try:
-            response = await runner(history.space, input_pieces())
-        except Exception as error:
-            if history.sample.fields:
-                error.add_note(f"the steps contained only these fields: {history.sample.fields}")
-            raise
-        try:
-            value = restore_types(response, [now, *states], input_pieces)
-        except msgspec.DecodeError as error:
-            raise RepairFailed(f"{history.space}: the response cannot be saved as JSON: {error}") from None
-        if is_same(value, now.value):
-            return None
-        caveats.record_if_across_migration(history.space, now, *states)
-        return schema_source(value, now, before).pack_value(value)
+        return transform
 
-    return transform
+
+async def _repair_as_json(
+    runner: ScriptRunner, history: SpaceHistory, states: list[SavedState | None], now: SavedState
+) -> Memento | None:
+    for state in filter(None, dict.fromkeys([now, *states])):
+        state.check_fits_json()
+    input_pieces = partial(history.input_pieces, states, now)
+    response = await runner(history.space, input_pieces())
+    try:
+        value = restore_types(response, [now, *states], input_pieces)
+    except msgspec.DecodeError as error:
+        raise RepairFailed(f"{history.space}: the response cannot be saved as JSON: {error}") from None
+    return pack_repaired(value, now, states[0])

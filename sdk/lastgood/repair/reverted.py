@@ -5,6 +5,7 @@ The exception `Leave` skips the space, and reports it as one that may still need
 
 import sys
 from contextlib import suppress
+from operator import attrgetter
 from typing import Any, Final
 
 from lastgood.answers import FieldChange, SpaceInfo
@@ -32,10 +33,8 @@ async def check_not_reverted(space: RepairHandle, info: SpaceInfo, repair_entry:
     if any(target_lvc < repair_entry.lvc for target_lvc in await find_rollback_targets(space, repair_entry.lvc)):
         rollback_reason = "it was rolled back to a state before the repair"
     if repair_entry.states and (rollback_reason or not info.policy.conditional):
-        repaired_fields = RepairedFields(
-            *(SavedState(state).json_value for state in record.unpack_states(repair_entry.states))
-        )
-        if repaired_fields.is_intact(await _read_json_value(space, info.lvc)):
+        repaired_fields = RepairedFields(*map(SavedState, record.unpack_states(repair_entry.states)))
+        if repaired_fields.is_intact(await _read_state(space, info.lvc)):
             return
         if not rollback_reason and (
             suspicion := await describe_overwrite(space, info, repair_entry.lvc, repaired_fields)
@@ -58,7 +57,7 @@ async def describe_overwrite(
     with suppress(OutsideWindow):
         if (saves := await first_save_per_client(space, lvc, info.lvc)) is not None:
             for save in saves:
-                state = await _read_json_value(space, save.lvc)
+                state = await _read_state(space, save.lvc)
                 if repaired_fields.is_lost(state):
                     author = f" by {save.program}" if save.program else ""
                     return (
@@ -67,7 +66,7 @@ async def describe_overwrite(
                         f"`lastgood state diff {space.name} lvc:{lvc} lvc:{save.lvc}`"
                     )
             return None
-    state = await _read_json_value(space, info.lvc)
+    state = await _read_state(space, info.lvc)
     if not repaired_fields.is_lost(state):
         return None
     return (
@@ -77,30 +76,33 @@ async def describe_overwrite(
     )
 
 
-async def _read_json_value(space: RepairHandle, lvc: int) -> Any:
-    return SavedState(await space.read(at_lvc=lvc)).json_value
+async def _read_state(space: RepairHandle, lvc: int) -> SavedState:
+    return SavedState(await space.read(at_lvc=lvc))
 
 
 class RepairedFields:
-    """The fields that a repair changed. All states are JSON values. No I/O."""
+    """The fields that a repair changed. No I/O."""
 
-    def __init__(self, old: Any, new: Any) -> None:
-        self._old = old
+    def __init__(self, old: SavedState, new: SavedState) -> None:
+        # JSON lets the members of a set be compared separately, but hides a repair that has changed only types.
+        self._value_of = attrgetter("displayed_value" if _differ_only_in_types(old, new) else "json_value")
+        self._old = self._value_of(old)
         self._repair_changes = self._changes_from_old(new)
 
-    def _changes_from_old(self, state: Any) -> dict[str, FieldChange]:
-        field_changes, _ = diff_fields(self._old, state, sys.maxsize - 1)
+    def _changes_from_old(self, state: SavedState) -> dict[str, FieldChange]:
+        field_changes, _ = diff_fields(self._old, self._value_of(state), sys.maxsize - 1)
         return {change.item_path or change.path: change for change in field_changes}
 
-    def describe(self, state: Any) -> str:
+    def describe(self, state: SavedState) -> str:
         """Shows how the first of these fields differs from its repaired value, as in `gold: 10 → 100`."""
         path, repair_change = next(iter(self._repair_changes.items()))
         change = self._changes_from_old(state).get(path)
         current_value = repair_change.before if change is None else change.after
         field = path.removeprefix("/") or "(all)"
-        return f"{field}: {_format_value(repair_change.after)} → {_format_value(current_value)}"
+        types = f" ({' → '.join(repair_change.types[::-1])})" if repair_change.types and change is None else ""
+        return f"{field}: {_format_value(repair_change.after)} → {_format_value(current_value)}{types}"
 
-    def is_intact(self, state: Any) -> bool:
+    def is_intact(self, state: SavedState) -> bool:
         """Returns whether all of these fields have their repaired values."""
         current_changes = self._changes_from_old(state)
         return all(
@@ -108,7 +110,7 @@ class RepairedFields:
             for path, change in self._repair_changes.items()
         )
 
-    def is_lost(self, state: Any) -> bool:
+    def is_lost(self, state: SavedState) -> bool:
         """Returns whether no field has its repaired value, and at least half are at or near their old value."""
         current_changes = self._changes_from_old(state)
         reverted_count = 0
@@ -122,6 +124,14 @@ class RepairedFields:
             elif _is_near_old(repair_change.before, repair_change.after, change.after):
                 reverted_count += 1
         return 2 * reverted_count >= len(self._repair_changes) > 0
+
+
+def _differ_only_in_types(old: SavedState, new: SavedState) -> bool:
+    if old.json_value == new.json_value:
+        return True
+    # The order of a set is arbitrary, so its JSON can differ from that of the same members in a list.
+    changes, _ = diff_fields(old.displayed_value, new.displayed_value, sys.maxsize - 1)
+    return all(change.types for change in changes)
 
 
 def _format_value(encoded_value: Any) -> str:

@@ -10,9 +10,11 @@ keeps the new version, the codec does not find the field and loads its default.
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
+from lastgood.memento.frame import Memento
 from lastgood.memento.plain import NO_SCHEMA
 from lastgood.repair.outcome import Leave
 from lastgood.repair.saved import SavedState
+from lastgood.states.fields import is_same
 
 
 class _ChangedMap(NamedTuple):
@@ -21,6 +23,16 @@ class _ChangedMap(NamedTuple):
     before: dict[Any, Any]
     now: dict[Any, Any]
     new: dict[Any, Any]
+
+
+def pack_repaired(value: Any, now: SavedState, before: SavedState | None) -> Memento | None:
+    """Packs a plain value with the schema that fits it. Returns None if that would store the same values as `now`."""
+    if is_same(value, now.value):
+        return None
+    new = schema_source(value, now, before).pack_value(value)
+    # The encoding of a class has fewer types: it stores a Decimal as its text, for example.
+    has_class = new.fingerprint != NO_SCHEMA
+    return None if has_class and is_same(SavedState(bytes(new)).value, now.value) else new
 
 
 def schema_source(value: Any, now: SavedState, before: SavedState | None) -> SavedState:
