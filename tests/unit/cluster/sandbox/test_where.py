@@ -2,8 +2,9 @@
 
 import operator
 import random
-from datetime import UTC, datetime
+from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
+from zoneinfo import ZoneInfo
 
 import pytest
 
@@ -82,6 +83,82 @@ def test_comparisons_give_the_expected_verdict_for_each_value_type(
     text: str, state: object, wanted: bool | None
 ) -> None:
     assert parse(text).judge(state).get(()) is wanted
+
+
+BERLIN = ZoneInfo("Europe/Berlin")
+
+
+@pytest.mark.parametrize(
+    ("stored", "comparison", "expected"),
+    [
+        (Decimal("45.00"), '< "5.00"', False),
+        (Decimal("120"), '> "5e0"', True),
+        (Decimal("-2"), '< "-1"', True),
+        (Decimal("1.50"), '!= "1.5"', False),
+        (Decimal("-Infinity"), '< "-1"', True),
+        (Decimal("NaN"), '> "5"', None),
+        (Decimal("sNaN"), '= "5"', False),
+        (Decimal("NaN"), '= "NaN"', True),
+        (Decimal("45.00"), '< "5,00"', None),
+        (Decimal("45.00"), '< "5e99999999999999999999"', None),
+        (Decimal("45.00"), '!= "junk"', True),
+        (datetime(2027, 1, 1, 12, 30, tzinfo=BERLIN), '< "2027-01-01T12:00:00Z"', True),
+        (datetime(2027, 1, 1, 12, 30, tzinfo=BERLIN), "< 2027-01-01T12:00:00z", True),
+        (datetime(2027, 1, 1, 12, 30, tzinfo=BERLIN), '> "2027-01-01 13:00"', False),
+        (datetime(2027, 1, 1, 12, 30, tzinfo=BERLIN), "< 2027-02", True),
+        (datetime(2026, 10, 25, 2, 30, fold=1, tzinfo=BERLIN), '= "2026-10-25T01:30Z"', True),
+        (datetime(2027, 1, 1, 0, 0, 0, 500_000, tzinfo=UTC), '< "2027-01-01T00:00:00Z"', False),
+        (datetime(2027, 1, 1, 11), '< "2027-01-01 12:00Z"', True),
+        (date(2027, 1, 1), '< "2027-01-01T00:00:00Z"', False),
+        (time(9), '= "09:00"', True),
+        (timedelta(seconds=900), '< "PT1000S"', True),
+        (timedelta(seconds=900), '< "soon"', None),
+    ],
+)
+def test_stored_decimals_and_times_are_compared_by_value(
+    stored: object, comparison: str, expected: bool | None
+) -> None:
+    condition = parse(f"a {comparison}")
+    assert condition.judge({"a": stored}).get(()) is expected
+    assert condition.judge_strictly({"a": stored}) is expected
+
+
+@pytest.mark.parametrize(
+    ("stored", "text", "verdict", "strict_verdict"),
+    [
+        ("45.00", 'a < "5.00"', True, None),
+        ("45.00", 'a > "5.00"', False, None),
+        ("4.50", 'a < "5.00"', True, True),
+        ("7.00", 'a < "5.00"', False, False),
+        ("45 gold", 'a < "5.00"', True, True),
+        ("2.10", 'a != "2.1"', True, True),
+        ("2027-01-01T11:00:00-05:00", 'a < "2027-01-01T12:00:00Z"', True, None),
+        ("2027-01-01T11:00:00+01:00", 'a < "2027-01-01T12:00:00Z"', True, True),
+        ("2027-01-01T11:00:00-05:00", 'a < "2027-01-01T12:00:00"', True, True),
+        ("true", "a != true", True, None),
+        ("False", "a = false", False, None),
+        (1, "a != true", True, None),
+        (Decimal("0.0"), "a != false", True, None),
+        (True, 'a != "1"', True, None),
+        (False, "a != 0.0", True, None),
+        ("false", "a != true", True, True),
+        (2, "a != true", True, True),
+        (True, "a = true", True, True),
+        (datetime(2027, 1, 1, tzinfo=UTC), "a != false", True, True),
+        ("true", "a != true or a = 'true'", True, True),
+        ("true", "a != true and a = 'x'", False, False),
+        ([True, "true"], "a/* != true", True, None),
+        ([False, "true"], "a/* != true", True, True),
+        ([{"b": True}, {}], "a/*/b != true", False, False),
+        ([0, 0], "a/* != 0", False, False),
+        ([], "a/* != 0", None, None),
+    ],
+)
+def test_deletion_does_not_decide_by_the_spelling_of_a_value(
+    stored: object, text: str, verdict: bool | None, strict_verdict: bool | None
+) -> None:
+    assert max(parse(text).judge({"a": stored}).values(), default=None) is verdict
+    assert parse(text).judge_strictly({"a": stored}) is strict_verdict
 
 
 @pytest.mark.parametrize(
