@@ -10,6 +10,7 @@ from itertools import islice
 from typing import Final, Literal
 
 from lastgood.api.listing_cursor import ListingMoment, MomentKind
+from lastgood_server.node.log.commands import UPDATE_TARGET_PREFIX
 from lastgood_server.node.log.results import NoTargetReason, Refusal, SnapshotInfo
 from lastgood_server.node.reads.at_time import existed_at
 from lastgood_server.node.reads.changed_since import is_unchanged
@@ -17,8 +18,14 @@ from lastgood_server.node.reads.pinned import InHistory, PinnedVersion, SmallSpa
 from lastgood_server.node.reads.reader import Reader
 from lastgood_server.node.reads.small_spaces import read_small, read_small_snapshot
 from lastgood_server.node.rollback.catch_up import find_metadata, resolved
-from lastgood_server.node.rollback.resolve import PER_SPACE_TARGETS_MAX, BulkTarget, refuse_unknown_moment, resolve
-from lastgood_server.node.snapshots.labels import unknown_snapshot
+from lastgood_server.node.rollback.resolve import (
+    PER_SPACE_TARGETS_MAX,
+    BulkTarget,
+    ResolvedMoment,
+    refuse_unknown_moment,
+    resolve,
+)
+from lastgood_server.node.snapshots.labels import find_update_snapshot, unknown_snapshot
 from lastgood_server.node.state.space import denoted_by_label
 from lastgood_server.node.state.space_cache import SpaceMetadata
 from lastgood_server.node.tables.bulk import BulkSnapshot
@@ -32,7 +39,7 @@ type NameWithUids = tuple[str, list[int]]  # a name, with the existing and the d
 
 
 class PastSpaces:
-    """Finds the spaces under a prefix at a past moment. `label` includes its `@`, and is empty for a time.
+    """Finds the spaces under a prefix at a past moment. `label` is `@LABEL`, `update:LABEL`, or empty for a time.
 
     The methods whose names end in `_slices` are long reads: see `Reader`.
     """
@@ -50,6 +57,8 @@ class PastSpaces:
         target = yield from resolve(self._reader.registry, self._label, self._prefix)
         if isinstance(target, Refusal):
             yield target
+        elif self._label.startswith(UPDATE_TARGET_PREFIX):
+            yield ListingMoment(MomentKind.NEWEST, _opened_ms(target), self._reader.registry.applied_index)
         elif isinstance(target, BulkTarget):
             yield ListingMoment(MomentKind.ENTRY, target.snapshots[0].wall_ms, target.snapshots[0].index)
         elif target.prefix_snapshot is not None:
@@ -120,6 +129,8 @@ class PastSpaces:
         if moment.kind is MomentKind.ENTRY and (target := self._bulk_target(moment.log_index)) is not None:
             return self._locate_in_bulk_snapshot(space, target)
         log_time = registry.clock.position_at(moment.at_ms)
+        if self._label.startswith(UPDATE_TARGET_PREFIX):
+            return self._locate_before_update(space, moment)
         if moment.kind is not MomentKind.TIME and space.gone is None:
             oldest_index = moment.log_index if moment.kind is MomentKind.ENTRY else 0
             for info in reversed(self._labelled_snapshots(space.uid)):
@@ -131,6 +142,20 @@ class PastSpaces:
             return self._explain_missing_snapshot(space)
         is_current = is_unchanged(registry, space, log_time) and not registry.bulk.has_pending_rollback(space)
         return NoTargetReason.UNCHANGED if is_current else InHistory(moment.at_ms)
+
+    def _locate_before_update(self, space: SpaceMetadata, moment: ListingMoment) -> _Location:
+        registry = self._reader.registry
+        update = self._label.removeprefix(UPDATE_TARGET_PREFIX)
+        reason = DELETED_REASON
+        if space.gone is None:
+            snapshot = find_update_snapshot(registry, resolved(registry, registry.by_uid[space.uid]), update)
+            if isinstance(snapshot, Refusal):
+                reason = snapshot.detail
+            elif snapshot.facts.index > moment.log_index:
+                reason = f"another update {update!r} began during the listing"
+            else:
+                return snapshot.facts
+        return reason if existed_at(space, registry.clock.position_at(moment.at_ms)) else None
 
     def _bulk_target(self, index: int) -> BulkTarget | None:
         """Returns the bulk snapshots with the label that a log entry took, or None if they are no longer recorded."""
@@ -171,3 +196,10 @@ class PastSpaces:
     def _is_selected(self, name: str) -> bool:
         """Applies the rule of `Registry.visible_names_from` to the name of a deleted space."""
         return name.startswith(self._prefix) if self._prefix else not name.startswith(".")
+
+
+def _opened_ms(target: ResolvedMoment) -> int:
+    """Returns the time at which the update of a resolved `update:LABEL` began."""
+    if isinstance(target, BulkTarget):
+        return target.snapshots[0].wall_ms
+    return 0 if target.update is None else target.update.opened_ms

@@ -1,11 +1,10 @@
 """The parts of `Store` and `Space` that a repair uses."""
 
 from collections.abc import AsyncIterator, Awaitable
-from datetime import datetime, timedelta
 from typing import Protocol
 
 from lastgood.answers import DeletedSpace, Read, Snapshot, SpaceInfo
-from lastgood.protocols import Client, Handle, Writer
+from lastgood.protocols import Client, Handle, MomentLike, Writer
 
 
 class RepairHandle(Handle, Writer, Protocol):
@@ -23,6 +22,7 @@ class RepairHandle(Handle, Writer, Protocol):
     def read_version(self, offset: int = ..., length: int | None = ..., *, at: str | None = ...) -> Awaitable[Read]: ...
     def get_snapshot(self, snapshot: int) -> Awaitable[Snapshot]: ...
     def snapshots(self) -> AsyncIterator[Snapshot]: ...
+    async def _format_moment(self, at: MomentLike) -> str: ...
 
 
 class _FleetStatus(Protocol):
@@ -34,7 +34,7 @@ class _FleetStatus(Protocol):
 class RepairClient(Client, Protocol):
     """A client that runs a repair."""
 
-    async def moment_text(self, moment: int | str | datetime | timedelta) -> str: ...
+    async def moment_text(self, moment: MomentLike) -> str: ...
     def deleted_spaces(self, prefix: str) -> AsyncIterator[DeletedSpace]: ...
     # Returns the client of the cluster that stores a space.
     async def home(self, space: str) -> RepairClient: ...
