@@ -70,7 +70,7 @@ class Disturbances:
         self.broken_links = {link for link in self.unreliable_links if rng.random() < 0.4}
         for member in cluster:
             member.archivist.thread.do = partial(self._around, member.archivist.thread.do)
-            member.peer_history._call = partial(self._around, member.peer_history._call)
+            member.peer_history.call = partial(self._around, member.peer_history.call)
             member.reads.history.find_missing_range = partial(
                 self._after_filling, member.reads.history.find_missing_range
             )

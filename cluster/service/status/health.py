@@ -1,11 +1,11 @@
-"""Summarizes the health of a cluster for `lastgood status`."""
+"""Summarizes the health of a cluster for `lastgood status` and, through `GET /v1/cluster`, for the console."""
 
 from collections.abc import Sequence
 from typing import Final
 
 from msgspec.structs import replace
 
-import lastgood
+from lastgood.answers import ClusterStatus, NodeStatus
 
 PROBLEM_BY_STATE: Final = {
     "disk full": "out of disk space",
@@ -14,7 +14,7 @@ PROBLEM_BY_STATE: Final = {
 }
 
 
-def node_state(node: lastgood.NodeStatus) -> str | None:
+def node_state(node: NodeStatus) -> str | None:
     if node.reachable is False:
         return "unreachable"
     if node.state == "ready" and node.disk is not None and node.disk.full:
@@ -22,11 +22,11 @@ def node_state(node: lastgood.NodeStatus) -> str | None:
     return "not ready" if node.state == "down" and node.reachable else node.state
 
 
-def unreachable_ids(cluster: lastgood.ClusterStatus) -> list[str]:
+def unreachable_ids(cluster: ClusterStatus) -> list[str]:
     return [node.id for node in cluster.nodes if node.reachable is False]
 
 
-def with_readiness(cluster: lastgood.ClusterStatus, *, is_forming: bool = False) -> lastgood.ClusterStatus:
+def with_readiness(cluster: ClusterStatus, *, is_forming: bool = False) -> ClusterStatus:
     """Marks ready nodes as down if the cluster cannot serve requests.
 
     A node reports `ready` based only on its own storage, but it also needs a leader and a quorum.
@@ -37,12 +37,12 @@ def with_readiness(cluster: lastgood.ClusterStatus, *, is_forming: bool = False)
     return replace(cluster, nodes=nodes)
 
 
-def waiting_text(cluster: lastgood.ClusterStatus) -> str:
+def waiting_text(cluster: ClusterStatus) -> str:
     missing_nodes = _join_names(unreachable_ids(cluster), "and") or "the nodes to connect"
     return f"Waiting for {missing_nodes}: a new cluster needs all its nodes."
 
 
-def verdict(cluster: lastgood.ClusterStatus, *, has_warnings: bool) -> str:
+def verdict(cluster: ClusterStatus, *, has_warnings: bool) -> str:
     """Says whether writes work, which nodes have problems, and which must keep running."""
     problems = _describe_problems(cluster)
     if not _has_quorum(cluster, "unreachable"):  # the nodes on the other side of a partition may still have one
@@ -61,17 +61,17 @@ def verdict(cluster: lastgood.ClusterStatus, *, has_warnings: bool) -> str:
     return f"Needs attention: {readiness}, but see the warnings below." if has_warnings else f"Healthy: {readiness}."
 
 
-def is_healthy(cluster: lastgood.ClusterStatus) -> bool:
+def is_healthy(cluster: ClusterStatus) -> bool:
     """Returns whether the verdict is "Healthy", provided that there are no warnings."""
     return cluster.leader is not None and not _describe_problems(cluster)
 
 
-def _has_quorum(cluster: lastgood.ClusterStatus, *excluded_states: str) -> bool:
+def _has_quorum(cluster: ClusterStatus, *excluded_states: str) -> bool:
     voters = [node for node in cluster.nodes if node.role != "learner"]
     return 2 * sum(node_state(node) not in excluded_states for node in voters) > len(voters)
 
 
-def _describe_problems(cluster: lastgood.ClusterStatus) -> str:
+def _describe_problems(cluster: ClusterStatus) -> str:
     ids_by_problem: dict[str, list[str]] = {}
     for node in cluster.nodes:
         state = node_state(node) or "in an unknown state"
