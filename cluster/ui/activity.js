@@ -3,19 +3,19 @@
 // The entries come from GET /v1/history. In each, `what` is the title, `spaces` counts the affected spaces, and `named`
 // lists the first few. `state` is a key of STATE_LABELS.
 import { html, useEffect, useState } from "./html.js";
-import { get, request, spacePath } from "./session.js";
+import { get } from "./session.js";
 import { subscribe } from "./event-stream.js";
 import { clock, useLoad, useNow } from "./store.js";
 import { activityTitle, formatAgo, formatAuthor, formatCount, formatDay, formatDuration, pluralize } from "./format.js";
 import { ChangeSearch } from "./change-search.js";
 import { clusterHealth, clusterWarnings } from "./cluster.js";
-import { ErrorMessage, Loading, SpaceLinks, useMutation, WriteButton } from "./components.js";
+import { Loading, SpaceLinks, WriteButton } from "./components.js";
 import { UndoRepair } from "./repair.js";
+import { RestoreButton, useDeletedSpaces } from "./restore.js";
 import { ReversalDialog, UndoSpace } from "./undo.js";
 
 const INITIAL_ENTRIES = 50;
 const ENTRIES_MAX = 1000;
-const DELETED_REFRESH_MS = 60_000;
 const FILTERS = [["all", "Everything"], ["back", "Rollbacks"], ["trouble", "Faults"]];
 const STATE_LABELS = { open: "in progress", done: "done", back: "rolled back", trouble: "fault" };
 const RELEVANT_EVENTS = /^(route|update|rollback|spaces?|kv|member|node|leader)\./;
@@ -31,55 +31,6 @@ const AffectedSpaces = ({ kind, named: listedSpaces, spaces: spaceCount, state }
     ? `${listedSpaces.map(({ space }) => space).join(", ")} ` : html`<${SpaceLinks} spaces=${listedSpaces} />`}
   ${spaceCount > listedSpaces.length
     && (listedSpaces.length ? `and ${formatCount(spaceCount - listedSpaces.length)} more` : pluralize(spaceCount, "space"))}</span>`;
-
-/**
- * Restores the spaces that an entry deleted, and returns the names of those that are no longer available. They are
- * matched by the time of deletion, because another space of the same name may have been deleted since.
- */
-async function restoreSpaces({ named: listedSpaces, began, at }) {
-  const missingNames = [];
-  for (const { space } of listedSpaces) {
-    const deletedSpaces = await get(`v1/deleted?${new URLSearchParams({ prefix: space, limit: ENTRIES_MAX })}`);
-    const match = deletedSpaces.find(({ name, deleted: deletedAt }) => name === space && began <= deletedAt && deletedAt <= at);
-    if (match) await request("POST", spacePath(space, "/restore"), { body: { uid: match.uid } });
-    else missingNames.push(space);
-  }
-  return missingNames;
-}
-
-/** Returns the newest spaces that can be restored, or null if they are unknown. Only deletions in `entries` need them. */
-function useDeletedSpaces(entries) {
-  const hasDeletions = entries?.some(({ kind }) => kind === "deletion");
-  const load = (signal) => hasDeletions ? get(`v1/deleted?limit=${ENTRIES_MAX}&consistency=stale`, signal) : null;
-  // Every deletion, restore and purge changes the newest entry. Expiry does not, so the list is also polled.
-  const newestAt = entries?.[0]?.at;
-  const { value } = useLoad(async (signal) => ({ spaces: await load(signal), newestAt }), [hasDeletions, newestAt], DELETED_REFRESH_MS);
-  return value?.spaces ? value : null;
-}
-
-/** Returns false if `deleted`, from `useDeletedSpaces`, shows that none of the entry's spaces can be restored. */
-function mayBeRestorable({ named: listedSpaces, spaces: spaceCount, began, at }, deleted) {
-  if (!deleted || deleted.newestAt < at) return true;
-  const isListTruncated = deleted.spaces.length === ENTRIES_MAX && began <= deleted.spaces.at(-1).deleted;
-  const isOfEntry = ({ name, deleted: deletedAt }) => began <= deletedAt && deletedAt <= at
-    && (spaceCount > listedSpaces.length || listedSpaces.some(({ space }) => space === name));
-  return isListTruncated || deleted.spaces.some(isOfEntry);
-}
-
-/** Offers to restore deleted spaces. If the entry does not list all of them, it shows the command instead. */
-function RestoreButton({ entry, deleted }) {
-  const [busy, problem, run] = useMutation();
-  const [missingNames, setMissingNames] = useState(null);
-  if (!missingNames && !busy && !mayBeRestorable(entry, deleted)) {
-    return html`<div class="dim">Already restored or no longer retained</div>`;
-  }
-  if (entry.spaces > entry.named.length) return html`<code>lastgood space restore</code>`;
-  const restore = async () => setMissingNames(await run(() => restoreSpaces(entry)));
-  const message = missingNames?.length ? `Already restored or no longer retained: ${missingNames.join(", ")}`
-    : "The spaces were restored.";
-  return html`<div>${missingNames ? message : html`<${WriteButton} disabled=${busy} onClick=${restore}>Restore<//>`}
-    <${ErrorMessage} problem=${problem} /></div>`;
-}
 
 function EntryRow({ entry, deleted, now, reversals, onReverse }) {
   const durationMs = Date.parse(entry.at) - Date.parse(entry.began);
@@ -135,9 +86,8 @@ function reversalsOf(entry, entries) {
 
 function HealthSummary({ cluster, openUpdateCount }) {
   const { kind, text, outage } = clusterHealth(cluster);
-  const offlineIds = cluster.nodes.filter((node) => node.reachable === false || node.state === "down").map((node) => node.id);
   const summary = kind === "good" ? `The cluster is healthy: ${text} respond${cluster.nodes.length === 1 ? "s" : ""}`
-    : `Now: ${text}${offlineIds.length ? `, ${offlineIds.join(" and ")} can't be reached` : ""}`;
+    : cluster.problem?.replace(/\.$/, "") ?? `Now: ${text}`;
   const warnings = clusterWarnings(cluster);
   // An outage is reported at the top of every page.
   return (!outage || warnings.length > 0) && html`<div class=${`now ${kind}`} role="status">
@@ -154,7 +104,8 @@ export function Activity({ cluster, isUnresponsive, openUpdateCount, show: filte
   const deleted = useDeletedSpaces(entries);
   const [activeReversal, setActiveReversal] = useState(null);
   useEffect(() => subscribe((event) => (!event || RELEVANT_EVENTS.test(event.type)) && reload()), []);
-  const visibleEntries = entries?.filter((entry) => filter === "all" || entry.state === filter) ?? [];
+  const passesFilter = ({ kind, state }) => filter === "all" || state === filter || (filter === "back" && kind === "repair");
+  const visibleEntries = entries?.filter(passesFilter) ?? [];
   const mayHaveMore = entries && (isStale || entries.length === limit);
   const updateQuery = (changes, replace) => {
     const query = Object.entries({ show: filter, since, until, prefix, by, ...changes });

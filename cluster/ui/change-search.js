@@ -1,8 +1,8 @@
 // The search for changes in a period, like `lastgood changed`. It lists spaces, authors and example differences.
-import { html, useState } from "./html.js";
-import { get } from "./session.js";
+import { html, useEffect, useState } from "./html.js";
+import { get, pinMoment } from "./session.js";
 import { clock, useLoad } from "./store.js";
-import { formatCount, formatExactTime, formatTimeInput, instantBefore, pluralize, resolveTimeInput } from "./format.js";
+import { formatCount, formatExactTime, formatTimeInput, instantBefore, pluralize } from "./format.js";
 import { ChangesChart } from "./changes-chart.js";
 import { Loading, SpaceLinks, WriteButton } from "./components.js";
 import { Programs, usePrograms } from "./programs.js";
@@ -14,7 +14,7 @@ const SPACES_SHOWN = 20;
 const toMsOrNow = (at) => at ? Date.parse(at) : clock.now();
 
 /** A deleted space has no page to link to. */
-const SpaceName = ({ summary }) => html`${summary.deleted ? summary.space : html`<${SpaceLinks} spaces=${[summary]} />`}${
+const SpaceName = ({ summary }) => html`${summary.deleted ? html`<span class="one">${summary.space}</span>` : html`<${SpaceLinks} spaces=${[summary]} />`}${
   (summary.deleted || summary.restored) && html` <span class="dim">${summary.deleted ? "deleted" : "restored"}</span>`}`;
 
 const authorName = (author) => author.program ?? author.by;
@@ -26,7 +26,7 @@ function beforeFirstChange(authors, name) {
 }
 
 const AuthorRow = ({ author, bound, onExamine, onRollBack }) => html`<tr>
-  <th scope="row">${author.program ?? "unknown"} ${author.by && html`<span class="dim">${author.by}</span>`}</th>
+  <th scope="row"><span class="one">${author.program ?? "unknown"} ${author.by && html`<span class="dim">${author.by}</span>`}</span></th>
   <td class="number">${authorName(author) && bound}${pluralize(author.count, "change")}</td>
   <td class="half" data-label="first"><time>${author.first ? formatExactTime(author.first, clock.now()) : "?"}</time></td>
   <td class="half" data-label="last"><time>${author.last ? formatExactTime(author.last, clock.now()) : "?"}</time></td>
@@ -84,11 +84,26 @@ function SearchResults({ since, until, prefix, onExamine, children }) {
 }
 
 /**
+ * Replaces times such as `14:05` and `10m ago` in the URL with timestamps, so that the period does not move. Returns
+ * `{isPinned, problem}`. Any other text is left for the node to reject.
+ */
+function usePinnedPeriod(since, until, updateQuery) {
+  const pin = (signal) => Promise.all([since, until].map(async (text) => (await pinMoment(text, signal)).replace(`${text}=`, "")));
+  const { value, problem, isStale } = useLoad(pin, [since, until]);
+  const isPinned = !isStale && value[0] === since && value[1] === until;
+  useEffect(() => {
+    if (!isStale && !isPinned) updateQuery({ since: value[0], until: value[1] }, true);
+  }, [value]);
+  return { isPinned, problem };
+}
+
+/**
  * `since`, `until` and `prefix` describe the search, and `by` names the program that is being examined. They are part
  * of the URL, which `updateQuery` changes. `entries` are the history entries to mark on the chart.
  */
 export function ChangeSearch({ since = "", until = "", prefix = "", by = "", entries, updateQuery }) {
   const programs = usePrograms();
+  const { isPinned, problem } = usePinnedPeriod(since, until, updateQuery);
   const examine = (name) => updateQuery({ by: name });
   const firstChangeAt = programs.value?.programs.find(({ program }) => program === by)?.first;
   const unusualChanges = by && (since || firstChangeAt) && html`
@@ -101,12 +116,11 @@ export function ChangeSearch({ since = "", until = "", prefix = "", by = "", ent
   const submit = (event) => {
     event.preventDefault();
     const form = Object.fromEntries(new FormData(event.currentTarget));
-    const from = resolveTimeInput(form.since.trim(), clock.now(), since);
-    const to = resolveTimeInput(form.until.trim(), clock.now(), until);
-    updateQuery({ since: from, until: to, prefix: form.prefix.trim() });
+    const unlessEdited = (moment, text) => text === formatTimeInput(moment, clock.now()) ? moment : text;
+    updateQuery({ since: unlessEdited(since, form.since.trim()), until: unlessEdited(until, form.until.trim()), prefix: form.prefix.trim() });
   };
   const renderInput = (name, value, label, attributes) => html`<label>${label} <input key=${`${name}${value}`} name=${name}
-    defaultValue=${value} size=${Math.max(11, value.length)} autocomplete="off" spellcheck=${false} ...${attributes} /></label>`;
+    defaultValue=${value} size=${Math.min(40, Math.max(11, value.length))} autocomplete="off" spellcheck=${false} ...${attributes} /></label>`;
   return html`<section class="changes-then" aria-label="Changes">
     <${ChangesChart} entries=${entries} programs=${programs.value} since=${since && toMsOrNow(since)}
       until=${since && toMsOrNow(until)} onSelect=${selectPeriod} />
@@ -118,8 +132,9 @@ export function ChangeSearch({ since = "", until = "", prefix = "", by = "", ent
       <button>Show changes</button>
       ${since && html`<button type="button" onClick=${() => updateQuery({ since: "", until: "", prefix: "" })}>Close</button>`}
     </form>
+    ${since && !isPinned && html`<${Loading} problem=${problem} />`}
     ${since
-      ? html`<${SearchResults} key=${`${since} ${until} ${prefix}`} since=${since} until=${until} prefix=${prefix}
+      ? isPinned && html`<${SearchResults} key=${`${since} ${until} ${prefix}`} since=${since} until=${until} prefix=${prefix}
         onExamine=${examine}>${unusualChanges}<//>`
       : html`<${Programs} ...${programs} selected=${by} onSelect=${examine} />${unusualChanges}`}
   </section>`;

@@ -44,10 +44,6 @@ export const SearchField = ({ text, label, onSearch, onEnter, ...attributes }) =
     <input type="search" value=${text} onInput=${({ currentTarget }) => onSearch(currentTarget.value)} placeholder=${`${label} …`}
       aria-label=${label} autocomplete="off" spellcheck=${false} ...${attributes} /></form>`;
 
-/** Reports that a rollback was not performed, because its preview was outdated. */
-export const OutdatedPreview = () => html`<p class="trouble" role="alert">
-  Nothing was rolled back yet, because new writes arrived after the preview. If you confirm again, all writes up to that moment are rolled back.</p>`;
-
 /** Returns the reason why the token may not write, or undefined if it may. */
 export function useReadOnlyReason() {
   const { name, role } = useStore(session);
@@ -59,15 +55,6 @@ export function WriteButton({ kind = "", disabled, children, ...attributes }) {
   const readOnlyReason = useReadOnlyReason();
   return html`<button type="button" class=${kind} disabled=${disabled || !!readOnlyReason}
     title=${readOnlyReason} ...${attributes}>${children}</button>`;
-}
-
-/** Closes a dialog. It is labelled "Close" once the request `wasSent`, because that cannot be cancelled. */
-export const CancelButton = ({ wasSent, onClose }) => html`
-  <button type="button" onClick=${onClose}>${wasSent ? "Close" : "Cancel"}</button>`;
-
-export function rollbackButtonLabel(idleLabel, busy, problem) {
-  if (busy) return "Rolling back …";
-  return problem?.isOutcomeUnknown ? "Retry" : idleLabel;
 }
 
 /** An inline confirmation prompt, which replaces the button that opened it. */
@@ -84,8 +71,11 @@ export function Dialog({ title, onClose, isPersistent, children }) {
     ref.current.showModal();
     return () => previouslyFocused?.focus();
   }, []);
-  const closeOnBackdropClick = (event) => event.target === ref.current && !isPersistent && onClose();
-  return html`<dialog ref=${ref} aria-labelledby=${titleId} onClose=${onClose} onClick=${closeOnBackdropClick}>
+  // A text selection that begins in the dialog and ends outside it also causes a click on the backdrop.
+  const wasPressedOutside = useRef(false);
+  const closeOnBackdropClick = (event) => event.target === ref.current && wasPressedOutside.current && !isPersistent && onClose();
+  return html`<dialog ref=${ref} aria-labelledby=${titleId} onClose=${onClose} onClick=${closeOnBackdropClick}
+    onPointerDown=${(event) => { wasPressedOutside.current = event.target === ref.current; }}>
     <div class="inside"><h2 id=${titleId}>${title}</h2>${children}</div>
   </dialog>`;
 }

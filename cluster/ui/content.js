@@ -75,9 +75,9 @@ function Bytes({ head, isLive, length }) {
 
 /**
  * `space` is `{name, uid}`. `at` is a snapshot ID, `lvc:N` or `live`, and `length` is the size at that moment. `lvc` is
- * the current version.
+ * the current version. `path` selects a field of a saved state, and `onPath` changes it.
  */
-export function Content({ space, at, lvc, length }) {
+export function Content({ space, at, lvc, length, path, onPath }) {
   const isLive = at === "live";
   const { value, problem } = useLoad((signal) => loadHead(space, at, signal), [space, at, isLive ? lvc : 0]);
   if (!value) return html`<${Loading} problem=${problem} />`;
@@ -88,7 +88,7 @@ export function Content({ space, at, lvc, length }) {
     return html`<div class="stack">
       ${savedLvc > 1 && html`<${SaveChanges} space=${space} lvc=${savedLvc} />`}
       ${!isLive && html`<${StateChanges} ...${viewProps} />`}
-      <${StateViewer} ...${viewProps} /></div>`;
+      <${StateViewer} ...${viewProps} path=${path} onPath=${onPath} /></div>`;
   }
   return html`${!isLive && html`<${PageChanges} ...${viewProps} />`}<${Bytes} head=${value.head} isLive=${isLive} length=${length} />`;
 }

@@ -4,7 +4,7 @@ import { request, spacePath, toJson } from "./session.js";
 import { useLoad } from "./store.js";
 import { formatCount, pluralize } from "./format.js";
 import { Loading } from "./components.js";
-import { truncate } from "./tree.js";
+import { Truncated } from "./tree.js";
 
 const ROWS_MAX = 500;
 const COMPARED_TABLES_MAX = 10;
@@ -86,7 +86,7 @@ export async function countChangedRows(space, at, signal) {
 function renderCell(value) {
   if (value === undefined) return "";
   if (value === null) return html`<span class="dim">null</span>`;
-  return truncate(String(value));
+  return html`<${Truncated} text=${String(value)} />`;
 }
 
 /** Shows a row, and whether it has since been modified, deleted or inserted. */

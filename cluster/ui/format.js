@@ -30,15 +30,18 @@ export const formatDay = (moment) => moment.toLocaleDateString("en-GB", { day: "
 
 /**
  * Converts a moment that the user entered to the form of the API. A time of day such as `14:05` becomes
- * `14:05=TIMESTAMP`, which means the label of that name if it exists, and otherwise that time of today (or of
- * `yesterday`) in the browser's time zone. Other moments, such as `10m ago`, are left for the node to resolve.
+ * `14:05=TIMESTAMP`, which means the label of that name if it exists, and otherwise that time of today in the browser's
+ * time zone. `yesterday` or a date may precede it. Other moments are left for the node to resolve.
  */
 export function resolveMoment(at, now) {
-  const match = /^(yesterday )?([01]?\d|2[0-3]):([0-5]\d)(?::([0-5]\d)(?:\.(\d{1,3}))?)?$/.exec(at);
-  if (!match) return at;
-  const [, yesterday, hours, minutes, seconds, fraction] = match;
   const date = new Date(now);
-  if (yesterday) date.setDate(date.getDate() - 1);
+  if (at.startsWith("yesterday")) date.setDate(date.getDate() - 1);
+  if (at === "yesterday") return `${at}=${date.toISOString()}`;
+  const match = /^(?:(?:today|yesterday|(\d{4})-(\d\d)-(\d\d))[ T])?([01]?\d|2[0-3]):([0-5]\d)(?::([0-5]\d)(?:\.(\d{1,3}))?)?$/.exec(at);
+  if (!match) return at;
+  const [, year, month, day, hours, minutes, seconds, fraction] = match;
+  if (year) date.setFullYear(year, month - 1, day);
+  if (year && date.getMonth() !== month - 1) return at;  // there is no such day
   date.setHours(hours, minutes, seconds ?? 0, (fraction ?? "").padEnd(3, "0"));
   // The start of daylight saving time skips an hour. The node rejects the unresolved time.
   if (date.getHours() !== Number(hours)) return at;
@@ -49,21 +52,25 @@ export function resolveMoment(at, now) {
   return `${at}=${date.toISOString()}`;
 }
 
-/**
- * Converts a time of day in an input field to a timestamp, and returns any other text unchanged. If the user has not
- * edited the field, returns the `initialMoment` with which it was filled.
- */
-export function resolveTimeInput(text, now, initialMoment = "") {
-  if (text === formatTimeInput(initialMoment, now)) return initialMoment;
-  const resolved = resolveMoment(text, now);
-  return resolved === text ? text : resolved.slice(text.length + 1);
+/** Formats a moment for an input field. A timestamp becomes a local time, with its day unless that is today. A label loses its @. */
+export function formatTimeInput(at, now) {
+  if (!/^\d{4}-.*(Z|[+-]\d\d:\d\d)$/.test(at) || Number.isNaN(Date.parse(at))) return at.replace(/^@/, "");
+  const yesterday = new Date(now);
+  yesterday.setDate(yesterday.getDate() - 1);
+  const [day, ...namedDays] = [at, now, yesterday].map((time) => new Date(time).toLocaleDateString("sv"));  // YYYY-MM-DD
+  return `${["", "yesterday "][namedDays.indexOf(day)] ?? `${day} `}${formatExactTime(at, at)}`;
 }
 
-/** Reverses `resolveTimeInput`: an RFC 3339 timestamp of the last 24 hours becomes a time of day, and a label loses its @. */
-export function formatTimeInput(at, now) {
-  if (!/^\d{4}-/.test(at) || !(now - Date.parse(at) < 86_400_000)) return at.replace(/^@/, "");
-  const isYesterday = Date.parse(at) < new Date(now).setHours(0, 0, 0, 0);
-  return `${isYesterday ? "yesterday " : ""}${formatExactTime(at, at)}`;
+const MS_BY_UNIT = {
+  ms: 1, "s|sec|seconds?": 1e3, "m|min|minutes?": 60e3, "h|hours?": 3600e3, "d|days?": 86400e3, "w|weeks?": 604800e3,
+};
+
+/** Returns the milliseconds of a relative time such as `1h30m ago`, or null for any other text. */
+export function parseAgo(text) {
+  if (!/^([\d.]+ ?[a-z]+ ?)+ ago$/.test(text)) return null;
+  const msOf = (unit) => Object.entries(MS_BY_UNIT).find(([names]) => new RegExp(`^(${names})$`).test(unit))?.[1];
+  const agoMs = [...text.matchAll(/([\d.]+) ?([a-z]+)/g)].reduce((sum, [, number, unit]) => sum + number * msOf(unit), 0);
+  return Number.isNaN(agoMs) ? null : Math.round(agoMs);
 }
 
 /** Explains in the browser's time zone why a node has refused a time. */
@@ -130,6 +137,12 @@ export function formatAuthor({ by, program, address }) {
 
 /** The title of a history entry. The API keeps an older wording for rollbacks because the SDK matches it. */
 export function activityTitle({ what, is_undo: isUndo }) {
+  const [, otherEffects] = /^0 spaces.* went back, and (.*)/.exec(what) ?? [];
+  if (otherEffects) {
+    const effects = otherEffects.replace("deleted were", "deleted")
+      .replace(/([\d,]+) deleted came back/, (_, count) => `restored ${count} deleted space${count === "1" ? "" : "s"}`);
+    return `${isUndo ? "an undo" : "a rollback"} ${effects}`;
+  }
   const title = what.replace(" went back", " rolled back").replace(", and deleted were ", ", and deleted ")
     .replace(" deleted came back", " restored");
   return isUndo ? `undid the rollback of ${title.replace(/( was| were)? rolled back/, "")}` : title;

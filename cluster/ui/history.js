@@ -23,7 +23,7 @@ const sampleVersions = (space, from, to, limit, signal) =>
   to <= from ? [] : getVersions(space, `limit=${limit}&step=${Math.ceil((to - from) / limit)}&before=${to + 1}`, signal);
 
 /** All retained events that match the filter. */
-async function loadEvents(filter, signal) {
+export async function loadEvents(filter, signal) {
   const query = new URLSearchParams({ ...filter, limit: PAGE_LIMIT });
   const events = [];
   let page;
@@ -40,7 +40,10 @@ async function loadMarkers(space, signal) {
     get(readPath(space, `/updates?limit=${PAGE_LIMIT}`), signal),
     loadEvents({ types: "rollback.confirmed", space: space.name }, signal),
     loadEvents({ types: "spaces.rolled_back" }, signal),
-    get(readPath(space, "/reach"), signal),
+    get(readPath(space, "/reach"), signal).catch((problem) => {
+      if (problem.code !== "not_found") throw problem;
+      return {};  // this node has no archive
+    }),
   ]);
   // Before the undo window, the archive retains one state per second, minute, hour or day.
   const earliest = Object.values(oldestByResolution).filter(Boolean).sort()[0] ?? null;

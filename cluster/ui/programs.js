@@ -17,7 +17,7 @@ function ProgramRow({ activity, fromMs, toMs, isSelected, onSelect }) {
   const { program, first, last } = activity;
   const percent = (at) => (100 - BAR_PERCENT_MIN) * (Date.parse(at) - fromMs) / Math.max(1, toMs - fromMs);
   return html`<tr>
-    <th scope="row">${program ?? "unknown"}</th>
+    <th scope="row"><span class="one">${program ?? "unknown"}</span></th>
     <td class="number">${pluralize(activity.count, "change")}</td>
     <td class="half" data-label="first"><time datetime=${first}>${formatExactTime(first, clock.now())}</time></td>
     <td class="half" data-label="last">

@@ -2,18 +2,20 @@
 import { html, useEffect, useState } from "./html.js";
 import { request, session } from "./session.js";
 import { formatCount, pluralize } from "./format.js";
-import { Command, Dialog, SpaceLinks } from "./components.js";
+import { Command, Dialog, ErrorMessage, SpaceLinks } from "./components.js";
+import { isRepeatedClick, OutdatedPreview, useConfirmation } from "./confirmation.js";
 import { FieldChanges } from "./state.js";
 
 const EXAMPLES_SHOWN = 20;
 const SKIPPED_SHOWN = 1000;
-const EMPTY_REPORT = { seen: 0, total: 0, changed: 0, earlier: 0, skipped: [], examples: [], warnings: [], next: null };
+const EMPTY_REPORT = { seen: 0, total: 0, changed: 0, names: [], earlier: 0, skipped: [], examples: [], warnings: [], next: null };
 
 /** In a page, `earlier` counts the spaces that were already undone, and `left` has the reason for each skipped space. */
 const withPage = (report, page) => ({
   seen: report.seen + page.seen,
   total: page.total,
   changed: report.changed + page.changed.length,
+  names: [...report.names, ...page.changed],
   earlier: report.earlier + page.earlier,
   skipped: [...report.skipped, ...Object.entries(page.left)],
   examples: [...report.examples, ...page.examples].slice(0, EXAMPLES_SHOWN),
@@ -29,6 +31,20 @@ function UndoCommand({ name, add = [], ignore_deleted: ignoresDeleted }) {
     <p><${Command} parts=${[`lastgood repair ${name}`, "--undo", ...options, "--dry-run"]} /></p>`;
 }
 
+async function addNextPage(name, options, { report, isPreview }, signal) {
+  const body = { ...options, dry_run: isPreview, cursor: report.next };
+  return withPage(report, await request("POST", `v1/repairs/${encodeURIComponent(name)}/undo`, { body, signal }));
+}
+
+const previewOf = (report) => ({ report, effect: [report.names, report.examples] });
+
+async function reloadPreview(name, options, signal) {
+  let report = EMPTY_REPORT;
+  do report = await addNextPage(name, options, { report, isPreview: true }, signal);
+  while (report.next);
+  return previewOf(report);
+}
+
 /** Requests one page whenever `run` advances, until the last page or an error. Closing the dialog therefore stops it. */
 function useUndoRun(name, options) {
   const [run, setRun] = useState({ isPreview: true, report: EMPTY_REPORT });
@@ -36,9 +52,8 @@ function useUndoRun(name, options) {
   useEffect(() => {
     if (!isBusy) return undefined;
     let isCurrent = true;
-    const body = { ...options, dry_run: run.isPreview, cursor: run.report.next };
-    request("POST", `v1/repairs/${encodeURIComponent(name)}/undo`, { body })
-      .then((page) => ({ report: withPage(run.report, page), isComplete: !page.next }))
+    addNextPage(name, options, run)
+      .then((report) => ({ report, isComplete: !report.next, preview: run.isPreview && !report.next ? previewOf(report) : null }))
       .catch((problem) => ({ problem }))
       .then((outcome) => isCurrent && setRun({ ...run, ...outcome }));
     return () => { isCurrent = false; };
@@ -84,7 +99,12 @@ function Report({ report: { total, changed, earlier: alreadyUndone, skipped, exa
 
 function UndoInCluster({ name, onClose }) {
   const [options, setOptions] = useState({ add: [], ignore_deleted: false });
-  const { isPreview = true, isComplete, isBusy, report, problem, start, retry, discard } = useUndoRun(name, options);
+  const { isPreview = true, isComplete, isBusy, problem, start, retry, discard, ...run } = useUndoRun(name, options);
+  const confirmation = useConfirmation(run.preview, (signal) => reloadPreview(name, options, signal), async () => {
+    start({ isPreview: false });
+    return true;
+  });
+  const report = confirmation.preview?.report ?? run.report;
   const updateOptions = ({ currentTarget: { elements } }) => {
     const add = elements.add.value.split(",").map((path) => path.trim()).filter(Boolean);
     setOptions({ add, ignore_deleted: elements.ignore_deleted.checked });
@@ -98,7 +118,7 @@ function UndoInCluster({ name, onClose }) {
   const idleCloseLabel = isPreview ? "Cancel" : "Close";
   return html`<${Dialog} title=${`Undo the repair ${name}${isPreview ? "?" : ""}`} onClose=${onClose} isPersistent=${isUndoing}>
     <form onSubmit=${preview} onInput=${updateOptions}>
-      <fieldset hidden=${!isPreview}>
+      <fieldset hidden=${!isPreview} disabled=${confirmation.busy}>
         <p>Only the repaired fields are restored. Later changes are kept.</p>
         <label><span>Counters, for which only the repair's delta is reversed (<code>--add</code>)</span>
           <input name="add" autocomplete="off" spellcheck=${false} placeholder="e.g. players/*/gold, xp" /></label>
@@ -113,11 +133,14 @@ function UndoInCluster({ name, onClose }) {
           pluralize(report.changed, "space")}. It is safe to retry: each space is undone at most once.`}</p>
         <${UndoCommand} name=${name} ...${options} />`}
       <footer>
+        ${confirmation.isOutdated && html`<${OutdatedPreview} />`}
+        <${ErrorMessage} problem=${confirmation.problem} />
         <button type="button" onClick=${onClose}>${isUndoing ? "Stop" : idleCloseLabel}</button>
         ${!report && html`<button class="main">Show what would change</button>`}
         ${problem && html`<button type="button" class="main" onClick=${retry}>Retry</button>`}
-        ${isComplete && isPreview && html`<button type="button" class="danger" id="go" key="go" disabled=${!report.changed}
-          onClick=${() => start({ isPreview: false })}>Undo in ${pluralize(report.changed, "space")}</button>`}
+        ${isComplete && isPreview && html`<button type="button" class="danger" id="go" key="go" disabled=${!report.changed || confirmation.busy}
+          onClick=${(event) => isRepeatedClick(event) || confirmation.confirm()}>
+          ${confirmation.busy ? "Checking …" : `Undo in ${pluralize(report.changed, "space")}`}</button>`}
         ${isComplete && !isPreview && report.skipped.length > 0 && html`<button>Preview the rest</button>`}
       </footer>
     </form>

@@ -1,11 +1,13 @@
 // The dialog for a selective rollback, like `lastgood rollback` with --where, --only and --by. It always shows a
 // preview first. rollback-many.js describes the request `body` and the `report`.
 import { html, useEffect, useId, useRef, useState } from "./html.js";
+import { get, pinMoment } from "./session.js";
 import { clock } from "./store.js";
-import { formatCount, formatExactTime, formatTimeInput, pluralize, resolveTimeInput } from "./format.js";
-import { CancelButton, Dialog, ErrorMessage, OutdatedPreview, rollbackButtonLabel, SpaceLinks } from "./components.js";
+import { formatCount, formatExactTime, formatTimeInput, pluralize } from "./format.js";
+import { Dialog, SpaceLinks } from "./components.js";
+import { ConfirmationControls, reasonOf, useConfirmation, withoutEffect } from "./confirmation.js";
 import { FieldChanges } from "./state.js";
-import { previewRollback, useRollback } from "./rollback-many.js";
+import { describeCounts, previewRollback, sendRollback } from "./rollback-many.js";
 import { ReversalDialog } from "./undo.js";
 import { Details, FullRollbackCosts, SelectiveRollbackCosts, SnapshotTime, Verdict, Warnings } from "./warnings.js";
 
@@ -13,6 +15,7 @@ const SPACES_SHOWN = 20;
 const AUTHORS_SHOWN = 3;
 // Each is offered once a refusal, or the reason for a skipped space, has named its command-line option.
 const OVERRIDES = {
+  all: "Select all spaces",
   keep_new: "Keep the spaces that were created since",
   force: "Delete the newer spaces, even though that cannot be undone",
   or_before: "Use the nearest earlier state that is retained",
@@ -49,7 +52,7 @@ function caveat({ only, where }, suggestion) {
     && "The compared saves have this change too, so the condition may also match valid values.";
 }
 
-function Preview({ report, body, suggestion }) {
+function Preview({ report, body, suggestion, children }) {
   const { spaces } = report;
   const caveatText = caveat(body, suggestion);
   return html`<div id="dry-run">
@@ -57,6 +60,7 @@ function Preview({ report, body, suggestion }) {
     <${SnapshotTime} ...${report} />
     ${targetTime(report) && html`<p class="dim">
       The moment is <time datetime=${report.to} title=${report.to}>${formatExactTime(report.to, clock.now())}</time>.</p>`}
+    ${children}
     <${Warnings} report=${report} />
     <${Details} isOpen=${spaces?.length === 0}>
       ${spaces && html`<li>${summarizePreview(report, body)}</li>`}
@@ -77,11 +81,10 @@ function Preview({ report, body, suggestion }) {
   </div>`;
 }
 
-function summarizeResult({ changed, made: createdSince, restored, spaces, without: skipped = [] }, { only, where }) {
+function summarizeResult(result, { only, where }) {
+  const { changed, made: createdSince, restored, spaces, without: skipped = [] } = result;
   const changedSpaces = pluralize(changed, "space");
-  if (createdSince || restored) {
-    return `${changedSpaces} rolled back. Newer spaces deleted: ${formatCount(createdSince)}. Restored: ${formatCount(restored)}.`;
-  }
+  if (createdSince || restored) return `${describeCounts(result)}.`;
   if (!changed) {
     let reason = "the state already matches that moment";
     if (skipped.length) reason = "the matching spaces are listed below";
@@ -99,12 +102,30 @@ function confirmLabel(report, isOutdated) {
   return isOutdated || deletesOrRestores ? "Roll back" : `Roll back in ${pluralize(report.changed, "space")}`;
 }
 
+/** Adds the `laterSaves` of `author` to the preview of a period: their `count` and the time of the `last`, or a `problem`. */
+async function loadPreview(body, author, signal) {
+  const preview = await previewRollback(body, signal);
+  if (!body.until) return preview;
+  const query = new URLSearchParams({ since: body.until, changed_by: author, prefix: body.prefix, limit: 1 });
+  const laterSaves = await get(`v1/changes?${query}`, signal).then(({ authors }) => {
+    const known = authors.filter(({ last, program, by }) => last && (program || by));
+    return { count: known.reduce((sum, { count }) => sum + count, 0), last: known.map(({ last }) => last).sort().at(-1) };
+  }, (problem) => ({ problem }));
+  return { ...preview, laterSaves, effect: [preview.effect, laterSaves.count > 0] };
+}
+
+const LaterSaves = ({ author, count, last, problem, disabled, onExtend }) => (problem || count > 0) && html`
+  <p class="warnings warning" id="later-saves">${problem ? `Cannot check whether ${author} has saved since: ${problem.message}` : html`
+    <span>${author} has made ${pluralize(count, "change")} since the end of the period, the last at${" "}
+      ${formatExactTime(last, clock.now())}. Damage from after the period is not rolled back.${" "}
+      <button type="button" disabled=${disabled} onClick=${() => onExtend(last)}>Extend the period</button></span>`}</p>`;
+
 /** The result of a rollback, with a button that undoes it. */
 function Result({ result, body, previewReport, onClose }) {
   const [isUndoing, setUndoing] = useState(false);
   if (isUndoing) {
     const spaces = result.changed + result.made + result.restored;
-    const what = `${result.only ? `${result.only} of ` : ""}${pluralize(spaces, "space")} rolled back`;
+    const what = `${result.only ? `${result.only} of ` : ""}${describeCounts(result)}`;
     return html`<${ReversalDialog} entry=${{ what, spaces, undo: result.undo, only: result.only }} onClose=${onClose} />`;
   }
   // The request named only the previewed spaces, so its response lacks those that the preview had skipped.
@@ -130,46 +151,65 @@ function Result({ result, body, previewReport, onClose }) {
 export function SelectiveRollbackDialog({ prefix = "", names, since = "", by = "", authors = [], suggestion, onClose }) {
   const [where, setWhere] = useState(suggestion?.where ?? "");
   const [targetKind, setTargetKind] = useState(null);
-  const [preview, setPreview] = useState(null);  // {body, report}
+  const [firstPreview, setFirstPreview] = useState(null);
   const [result, setResult] = useState(null);
-  const { report, isOutdated, confirm, busy, problem, run } = useRollback(preview);
+  const confirmation = useConfirmation(firstPreview, (signal) => loadPreview(firstPreview.body, by, signal), sendRollback);
+  const { preview, isOutdated, busy, problem } = confirmation;
+  const report = preview?.report;
+  const isLocked = busy || confirmation.isOutcomeUnknown;
   const offeredOverrides = useRef(new Set()).current;
   const messages = [problem?.message, ...report?.without ?? []].join(" ");
   for (const name of Object.keys(OVERRIDES)) if (messages.includes(`--${name.replace("_", "-")}`)) offeredOverrides.add(name);
+  if (messages.includes("name a prefix")) offeredOverrides.add("all");  // an empty field cannot name the empty prefix
+  const period = useRef(suggestion?.period);
+  const pinnedMoments = useRef(new Map()).current;  // by the entered text, so that `10m ago` means the same in each preview
   const authorListId = useId();
   const formElement = useRef(null);
-  useEffect(() => {
-    if (suggestion) formElement.current.requestSubmit();
-  }, []);
   const targetsLastGood = where.trim() && targetKind !== "time";
+  const resolveTarget = async (text) => {
+    if (text === formatTimeInput(since, clock.now())) return since;
+    if (!pinnedMoments.has(text)) pinnedMoments.set(text, await withoutEffect(pinMoment(text)));
+    return pinnedMoments.get(text);
+  };
+  const showPreview = async () => {
+    const form = new FormData(formElement.current);
+    const fieldText = (name) => form.get(name)?.trim() ?? "";
+    setFirstPreview(null);
+    setFirstPreview(await confirmation.run(async () => {
+      const { all, ...overrides } = Object.fromEntries([...offeredOverrides].map((name) => [name, form.has(name)]));
+      const options = {
+        where: fieldText("where"),
+        only: form.get("only") === suggestion?.path ? suggestion.path : fieldText("only"),  // a field name may end with a space
+        changed_by: fieldText("by"),
+        ...(targetsLastGood ? period.current : { to: await resolveTarget(fieldText("to")) }),
+        ...overrides,
+      };
+      // Without a prefix, a label or an update selects its own spaces, as in `lastgood rollback`.
+      const needsPrefix = fieldText("prefix") || all || !options.to || /(^|=)\d{4}-\d\d-\d\dT/.test(options.to);
+      const scope = names ? { names } : needsPrefix && { prefix: fieldText("prefix") };
+      return loadPreview({ ...scope, ...Object.fromEntries(Object.entries(options).filter(([, value]) => value)) }, by);
+    }));
+  };
+  useEffect(() => {
+    if (suggestion) showPreview();
+  }, []);
+  const extendPeriod = (until) => {
+    period.current = { ...period.current, until };
+    showPreview();
+  };
   const submit = async (event) => {
     event.preventDefault();
-    const form = new FormData(event.currentTarget);
-    const fieldText = (name) => form.get(name)?.trim() ?? "";
-    if (preview) return setResult(await confirm(fieldText("reason") || null));
-    const only = form.get("only") === suggestion?.path ? suggestion.path : fieldText("only");  // a field name may end with a space
-    const options = {
-      where: fieldText("where"),
-      only,
-      changed_by: fieldText("by"),
-      to: targetsLastGood ? "" : resolveTimeInput(fieldText("to"), clock.now(), since),
-      ...(targetsLastGood && suggestion?.period),
-      ...Object.fromEntries([...offeredOverrides].map((name) => [name, form.has(name)])),
-    };
-    const nonEmptyOptions = Object.fromEntries(Object.entries(options).filter(([, value]) => value));
-    const body = { ...(names ? { names } : { prefix: fieldText("prefix") }), ...nonEmptyOptions };
-    const firstReport = await run(() => previewRollback(body));
-    // A relative time such as `10m ago` is pinned, or it would mean a later moment when the user confirms.
-    if (firstReport) setPreview({ body: { ...body, ...(targetTime(firstReport) && { to: firstReport.to }) }, report: firstReport });
+    if (preview) setResult(await confirmation.confirm(reasonOf(event)));
+    else showPreview();
   };
   if (result) return html`<${Result} result=${result} body=${preview.body} previewReport=${report} onClose=${onClose} />`;
   return html`<${Dialog} title=${preview?.body.only ? `Roll back ${preview.body.only}?` : "Roll back"} onClose=${onClose}>
     <form onSubmit=${submit} ref=${formElement}>
       <details open=${!suggestion}><summary hidden=${!suggestion}>Options${where && html`: where <code>${where}</code>`}</summary>
-      <fieldset disabled=${busy || (preview && problem?.isOutcomeUnknown)} onInput=${() => setPreview(null)}>
+      <fieldset disabled=${isLocked} onInput=${() => setFirstPreview(null)}>
         ${names ? html`<p>Of the <b>${pluralize(names.length, "space")}</b> that you searched for:</p>`
           : html`<label>Spaces whose names begin with <input name="prefix" defaultValue=${prefix} autocomplete="off"
-            placeholder="all spaces" /></label>`}
+            placeholder="all spaces, or those of the label" /></label>`}
         <label>Only spaces that match this condition <input name="where" value=${where}
           onInput=${({ currentTarget }) => setWhere(currentTarget.value)}
           autofocus autocomplete="off" spellcheck=${false} placeholder="gold < 0   or   players/*/gold < 0" /></label>
@@ -184,28 +224,19 @@ export function SelectiveRollbackDialog({ prefix = "", names, since = "", by = "
             onChange=${() => setTargetKind("good")} />${" "}
             each to its own last good state</label>
           <label><input type="radio" name="back" checked=${!targetsLastGood} onChange=${() => setTargetKind("time")} /> all to${" "}
-            <input name="to" defaultValue=${formatTimeInput(since, clock.now())} size="14" aria-label="Moment"
+            <input name="to" defaultValue=${formatTimeInput(since, clock.now())} size="22" aria-label="Moment"
               autocomplete="off" placeholder="10:15 or a label"
               disabled=${!!targetsLastGood} required=${!targetsLastGood} /></label>
         </div>
       </fieldset></details>
-      ${preview && html`<${Preview} body=${preview.body} report=${report} suggestion=${suggestion} />
-        <label>Reason <input name="reason" maxlength="1024" autocomplete="off" readonly=${problem?.isOutcomeUnknown}
-          placeholder="for the log and your colleagues" /></label>`}
-      ${isOutdated && html`<${OutdatedPreview} />`}
-      <${ErrorMessage} problem=${problem}>
-        ${preview && problem?.isOutcomeUnknown
-          && ". The outcome is unknown. It is safe to retry: the rollback is applied at most once."}<//>
-      ${[...offeredOverrides].map((name) => html`<div class="back" key=${name}><label>
-        <input type="checkbox" name=${name} disabled=${busy || problem?.isOutcomeUnknown} onInput=${() => setPreview(null)} />${" "}
-        ${OVERRIDES[name]}</label></div>`)}
-      <footer>
-        <${CancelButton} wasSent=${preview && (busy || problem?.isOutcomeUnknown)} onClose=${onClose} />
-        ${preview ? html`<button class="danger" id="go" key="go"
-          disabled=${busy || !(report.changed || report.made || report.restored)}>
-            ${rollbackButtonLabel(confirmLabel(report, isOutdated), busy, problem)}</button>`
-          : html`<button class="main" key="look" disabled=${busy}>${busy ? "Loading preview …" : "Show what would change"}</button>`}
-      </footer>
+      ${preview && html`<${Preview} ...${preview} suggestion=${suggestion}>
+        <${LaterSaves} author=${by} ...${preview.laterSaves} disabled=${isLocked} onExtend=${extendPeriod} /><//>`}
+      <${ConfirmationControls} confirmation=${confirmation} label=${report && confirmLabel(report, isOutdated)}
+        hasEffect=${!!report && report.changed + report.made + report.restored > 0} onClose=${onClose}
+        previewButton=${html`<button class="main" key="look" disabled=${busy}>${busy ? "Loading preview …" : "Show what would change"}</button>`}>
+        ${[...offeredOverrides].map((name) => html`<div class="back" key=${name}><label>
+          <input type="checkbox" name=${name} disabled=${isLocked} onChange=${showPreview} /> ${OVERRIDES[name]}</label></div>`)}
+      <//>
     </form>
   <//>`;
 }

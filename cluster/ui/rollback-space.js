@@ -1,10 +1,11 @@
 // The dialog that previews and performs the rollback of one space.
-import { html, useState } from "./html.js";
+import { html } from "./html.js";
 import { get, readPath, request, spacePath } from "./session.js";
 import { useLoad } from "./store.js";
-import { formatPath, formatSize, pluralize } from "./format.js";
+import { formatDuration, formatPath, formatSize, pluralize } from "./format.js";
 import { countChangedRows } from "./database.js";
-import { CancelButton, Dialog, ErrorMessage, Moment, OutdatedPreview, rollbackButtonLabel, useMutation } from "./components.js";
+import { Dialog, Moment, spaceLink, WriteButton } from "./components.js";
+import { ConfirmationControls, reasonOf, useConfirmation, withoutEffect } from "./confirmation.js";
 import { Details, DiscardedChanges, Warnings, describeAuthor } from "./warnings.js";
 
 const FIELDS_MAX = 200;
@@ -37,64 +38,52 @@ async function loadDifferences(space, ref, signal) {
 /** The target that undoes a rollback: the snapshot that the rollback left. */
 export const undoMoment = (snapshot) => ({ ref: `${snapshot}`, name: "the state before the rollback", isUndo: true });
 
-/**
- * Rolls the space described by `info` back to `moment` (see `findMoment`), and calls `onDone(response)`.
- *
- * If writes arrived after the preview, the first confirmation only refreshes it. The next one also rolls back any
- * further writes, so that a busy writer cannot prevent the rollback.
- */
-export function SpaceRollbackDialog({ info, moment, onClose, onDone }) {
-  const [previewedInfo, setPreviewedInfo] = useState(info);
-  const [wasOutdated, setWasOutdated] = useState(false);
-  const load = async (signal) => {
-    const [report, differences] = await Promise.all([
-      dryRun(info.name, moment.ref, signal),
-      loadDifferences(info, moment.ref, signal),
-    ]);
-    await get(readPath(info), signal);  // a dry run takes no uid, and may have described a later space of this name
-    return { ...report, ...differences };
-  };
-  const preview = useLoad(load, [previewedInfo]);
-  const [busy, problem, run] = useMutation();
+async function loadPreview(space, ref, signal) {
+  const info = await get(readPath(space), signal);
+  const [report, differences] = await Promise.all([dryRun(space.name, ref, signal), loadDifferences(space, ref, signal)]);
+  await get(readPath(space), signal);  // a dry run takes no uid, and may have described a later space of this name
+  return { info, report: { ...report, ...differences }, effect: [info.epoch, info.lvc] };
+}
+
+/** Rolls `space`, which is `{name, uid}`, back to `moment` (see `findMoment`), and calls `onDone(response)`. */
+export function SpaceRollbackDialog({ space, moment, onClose, onDone }) {
+  const load = (signal) => withoutEffect(loadPreview(space, moment.ref, signal));
+  const firstPreview = useLoad(load, []);
+  // Even a final confirmation is refused after another rollback, or if the name was reused, because the epoch changes.
+  const send = ({ info: { epoch, lvc } }, { reason, isFinal, headers }) =>
+    postRollback(space.name, moment.ref, { if: { epoch, ...(!isFinal && { lvc }) }, reason }, { headers }).catch((problem) => {
+      if (problem.code === "stale_epoch" || (problem.code === "conflict" && !isFinal)) return null;
+      throw problem;
+    });
+  const confirmation = useConfirmation(firstPreview.value, load, send);
   const submit = async (event) => {
     event.preventDefault();
-    const reason = new FormData(event.currentTarget).get("reason").trim() || null;
-    // The epoch condition rejects this rollback if another one has happened since the preview, or the name was reused.
-    const body = { if: { epoch: previewedInfo.epoch, ...(!wasOutdated && { lvc: previewedInfo.lvc }) }, reason };
-    const response = await run(async (headers) => {
-      try {
-        return await postRollback(info.name, moment.ref, body, { headers });
-      } catch (error) {
-        if (wasOutdated || error.code !== "conflict") throw error;
-        const currentInfo = await get(readPath(info));
-        if (currentInfo.epoch !== previewedInfo.epoch) throw error;
-        setPreviewedInfo(currentInfo);
-        setWasOutdated(true);
-        return null;
-      }
-    });
+    const response = await confirmation.confirm(reasonOf(event));
     if (response) onDone(response);
   };
-  const buttonLabel = rollbackButtonLabel(moment.isUndo ? "Undo" : "Roll back", busy, problem);
-  return html`<${Dialog} title=${moment.isUndo ? `Undo the rollback of ${info.name}?` : `Roll back to ${moment.name}?`}
+  return html`<${Dialog} title=${moment.isUndo ? `Undo the rollback of ${space.name}?` : `Roll back to ${moment.name}?`}
     onClose=${onClose}>
     <form onSubmit=${submit}>
-      ${moment.at && html`<p><b>${info.name}</b> will be restored to its state at <${Moment} at=${moment.at} />.</p>`}
-      <${ErrorMessage} problem=${preview.problem} />
-      ${!preview.isStale
-        ? html`<${Preview} report=${preview.value} info=${previewedInfo} isUndo=${moment.isUndo} />`
-        : !preview.problem && html`<p class="dim">Loading preview …</p>`}
-      <label>Reason <input name="reason" maxlength="1024" autocomplete="off" readonly=${problem?.isOutcomeUnknown}
-        placeholder="for the log and your colleagues" /></label>
-      ${wasOutdated && html`<${OutdatedPreview} />`}
-      <${ErrorMessage} problem=${problem}>
-        ${problem?.isOutcomeUnknown && ". The outcome is unknown. It is safe to retry: the rollback is applied at most once."}<//>
-      <footer>
-        <${CancelButton} wasSent=${busy || problem?.isOutcomeUnknown} onClose=${onClose} />
-        <button class="danger" id="go" disabled=${preview.isStale || busy}>${buttonLabel}</button>
-      </footer>
+      ${moment.at && html`<p><b>${space.name}</b> will be restored to its state at <${Moment} at=${moment.at} />.</p>`}
+      ${confirmation.preview
+        ? html`<${Preview} ...${confirmation.preview} isUndo=${moment.isUndo} />`
+        : !firstPreview.problem && html`<p class="dim">Loading preview …</p>`}
+      <${ConfirmationControls} confirmation=${confirmation} label=${moment.isUndo ? "Undo" : "Roll back"}
+        previewProblem=${firstPreview.problem} onClose=${onClose} />
     </form>
   <//>`;
+}
+
+/** Reports the `response` to a rollback to `moment`. `onUndo` receives the moment that reverses it. */
+export function SpaceRollbackResult({ space, moment, response, onUndo, onClose }) {
+  const { undone, took_ms: tookMs, left_snapshot: replacedSnapshot } = response;
+  const outcome = moment.isUndo ? `The rollback of ${space.name} was undone` : `${space.name} is back at ${moment.name}`;
+  return html`<p class="good" role="status" id="done">
+    ${outcome}${tookMs > 0 && ` (${formatDuration(tookMs)})`}.${undone > 0 && ` Discarded: ${pluralize(undone, "later change")}.`}${" "}
+    The replaced state is <a href=${spaceLink(space.name, space.uid, replacedSnapshot)}>snapshot ${replacedSnapshot}</a>.${" "}
+    ${!moment.isUndo && html`<${WriteButton} onClick=${() => onUndo(undoMoment(replacedSnapshot))}>Undo …<//> `}
+    <button type="button" onClick=${onClose} aria-label="Close">×</button></p>
+    <${Warnings} report=${response} />`;
 }
 
 /** Says how many fields or rows would change, and names the first few fields or tables. */

@@ -1,15 +1,14 @@
 // The Snapshots view: the snapshots of all spaces, with links to their states and to the previews of rollbacks.
 import { html, useEffect, useState } from "./html.js";
-import { get, readPath } from "./session.js";
+import { get } from "./session.js";
 import { subscribe } from "./event-stream.js";
 import { clock, useLoad } from "./store.js";
 import { formatCount, formatExactTime, formatTime, pluralize } from "./format.js";
-import { ErrorMessage, Loading, SearchField, useMutation, WriteButton, spaceLink } from "./components.js";
+import { Loading, SearchField, WriteButton, spaceLink } from "./components.js";
 import { SelectiveRollbackDialog } from "./rollback-selective.js";
-import { SpaceRollbackDialog } from "./rollback-space.js";
+import { SpaceRollbackDialog, SpaceRollbackResult } from "./rollback-space.js";
 import { groupSnapshots } from "./snapshot-groups.js";
 import { describeKinds, kindDescriber } from "./snapshot-kinds.js";
-import { Warnings } from "./warnings.js";
 
 const ROWS_SHOWN = 50;
 const SNAPSHOTS_PER_REQUEST = 1000;  // the limit of the API
@@ -31,11 +30,9 @@ async function loadPage(filters, signal) {
   return { snapshots, next, groups: groupSnapshots(snapshots), describeKind: kindDescriber(snapshots), isPartial };
 }
 
-/** Returns the `info` and `moment` for a SpaceRollbackDialog. */
-async function loadRollbackTarget({ space, uid, id, label, created }) {
-  const info = await get(readPath({ name: space, uid }));
-  return { info, moment: { ref: `${id}`, at: created, name: label ?? `snapshot ${id}` } };
-}
+/** Returns the `space` and `moment` for a SpaceRollbackDialog. */
+const rollbackTarget = ({ space: name, uid, id, label, created }) =>
+  ({ space: { name, uid }, moment: { ref: `${id}`, at: created, name: label ?? `snapshot ${id}` } });
 
 const TakenCell = ({ snapshot: { created, expires } }) => html`
   <td><time datetime=${created} title=${created}>${formatExactTime(created, clock.now())}</time>
@@ -96,11 +93,6 @@ function EmptyMessage({ isFiltered, hasMore }) {
   return html`<p>There are no snapshots yet. Take one with <code>lastgood snapshot create lobby --label good</code>.</p>`;
 }
 
-const RollbackResult = ({ info, moment, response }) => html`
-  <p class="good" role="status" id="done">${info.name} is back at ${moment.name}. The replaced state is${" "}
-    <a href=${spaceLink(info.name, info.uid, response.left_snapshot)}>snapshot ${response.left_snapshot}</a>.</p>
-  <${Warnings} report=${response} />`;
-
 /** `prefix` and `label` filter the list, and `after` is the position of the page. */
 export function Snapshots({ prefix = "", label = "", after = "", navigate }) {
   const bareLabel = label.replace(/^@/, "");
@@ -110,7 +102,6 @@ export function Snapshots({ prefix = "", label = "", after = "", navigate }) {
   const [target, setTarget] = useState(null);
   const [lastRollback, setLastRollback] = useState(null);
   const [bulkTarget, setBulkTarget] = useState(null);  // {prefix, label}
-  const [, targetProblem, run] = useMutation();
   const updateQuery = (changes, replace) => navigate("snapshots", withoutEmpty({ prefix, label, ...changes }), replace);
   const finishRollback = (response) => {
     setLastRollback({ ...target, response });
@@ -125,12 +116,12 @@ export function Snapshots({ prefix = "", label = "", after = "", navigate }) {
         <${WriteButton} id="roll-back-all" onClick=${() => setBulkTarget({ prefix, label: bareLabel })}>Roll back all to ${bareLabel} …<//>`}
     </header>
     <${Loading} value=${value} problem=${problem} />
-    <${ErrorMessage} problem=${targetProblem} />
-    ${lastRollback && html`<${RollbackResult} ...${lastRollback} />`}
+    ${lastRollback && html`<${SpaceRollbackResult} ...${lastRollback} onClose=${() => setLastRollback(null)}
+      onUndo=${(moment) => setTarget({ space: lastRollback.space, moment })} />`}
     ${!isStale && !value.snapshots.length && html`<${EmptyMessage} isFiltered=${prefix || label || after} hasMore=${value.next !== null} />`}
     ${value?.snapshots.length > 0 && html`<${SnapshotTable} page=${value} isStale=${isStale}
       onFilterByLabel=${!bareLabel && ((text) => updateQuery({ label: text }))}
-      onRollBack=${async (snapshot) => setTarget(await run(() => loadRollbackTarget(snapshot)))} />`}
+      onRollBack=${(snapshot) => setTarget(rollbackTarget(snapshot))} />`}
     <nav class="pages" aria-label="Pages">
       ${after && html`<button type="button" onClick=${() => updateQuery({})}>First page</button>`}
       ${!isStale && value.next !== null && html`<button type="button" onClick=${() => updateQuery({ after: value.next })}>Next</button>`}

@@ -2,9 +2,9 @@
 import { html, useEffect, useRef, useState } from "./html.js";
 import { get, hasRole, readPath } from "./session.js";
 import { clock, useLoad } from "./store.js";
-import { formatCount, formatDuration, formatSize, pluralize, resolveMoment } from "./format.js";
+import { formatCount, formatSize, pluralize, resolveMoment } from "./format.js";
 import { Content } from "./content.js";
-import { SpaceRollbackDialog, undoMoment } from "./rollback-space.js";
+import { SpaceRollbackDialog, SpaceRollbackResult } from "./rollback-space.js";
 import { PAGE_LIMIT, useHistory } from "./history.js";
 import { countWritesSince, findMoment, historyRows, survivalTest, versionAt } from "./history-model.js";
 import { HistoryList } from "./history-list.js";
@@ -12,10 +12,12 @@ import { ErrorMessage, Loading, Moment, WriteButton, spaceLink } from "./compone
 import { TakeSnapshot } from "./snapshot.js";
 import { Timeline } from "./timeline.js";
 import { filterOpen, UpdateRow } from "./updates.js";
-import { Warnings } from "./warnings.js";
 
 const TIME_RANGES = [["1 min", 60e3], ["10 min", 600e3], ["1 h", 3600e3], ["1 d", 86400e3]];
 const PERIOD_MIN_MS = 1000;
+
+/** The value of `?at=` that selects a version, or null for the current one. */
+const versionRef = (info, lvc) => lvc >= info.lvc ? null : `lvc:${lvc}`;
 
 /**
  * `at` is the moment that the URL selects, in any form that the API accepts. The page stays with the space of the URL's
@@ -49,10 +51,11 @@ function SpaceView({ history, problem, loadPeriod, loadAround, at, select }) {
   const { name } = info;
   const [space] = useState({ name, uid: info.uid });  // always the same object, because loads depend on it
   const [rollbackTarget, setRollbackTarget] = useState(null);
+  const [path, setPath] = useState("");  // of the field to show, which stays the same for all versions
   const [lastRollback, setLastRollback] = useState(null);
   const requestedLvc = at?.startsWith("lvc:") ? Number(at.slice(4)) : null;
   useEffect(() => {
-    if (requestedLvc) loadAround(requestedLvc);
+    if (requestedLvc > info.undo_from_lvc) loadAround(requestedLvc);
   }, [requestedLvc]);
   const cachedMoment = findMoment(at, history);
   // The node resolves any moment that is not in the loaded history, such as a time or an archived version.
@@ -61,18 +64,13 @@ function SpaceView({ history, problem, loadPeriod, loadAround, at, select }) {
   const rows = historyRows(history);
   const isLookupCurrent = at && lookup.value?.requested === at;  // `useLoad` keeps the previous value while it loads
   const selected = cachedMoment ?? (isLookupCurrent ? lookup.value : null);
-  const lookupProblem = at && !selected && lookup.problem;
-  const selectVersion = (lvc) => select(lvc === undefined || lvc >= info.lvc ? null : `lvc:${Math.max(info.undo_from_lvc, lvc)}`);
-  const stepVersion = (delta) => selectVersion((selected?.lvc ?? info.lvc) + delta);
+  // While a selected version is loading, only the URL knows it.
+  const [stepVersion, stepProblem] = useVersionSteps(history, at, at ? selected?.lvc ?? requestedLvc : info.lvc, select);
   const selectTime = (atMs) => {
     const version = versionAt(history.versions, atMs);
-    if (version || atMs < Date.parse(history.earliest)) selectVersion(version?.lvc ?? info.undo_from_lvc);
+    if (version || atMs < Date.parse(history.earliest)) select(versionRef(info, version?.lvc ?? info.undo_from_lvc));
     else select(new Date(atMs).toISOString());
   };
-  // Right after a rollback, its response is newer than `info`.
-  const rollbackResponse = lastRollback?.response;
-  const isInfoOutdated = rollbackResponse?.epoch > info.epoch;
-  const newestInfo = isInfoOutdated ? { ...info, epoch: rollbackResponse.epoch, lvc: rollbackResponse.lvc } : info;
   const finishRollback = (response) => {
     setRollbackTarget(null);
     setLastRollback({ response, moment: rollbackTarget });
@@ -90,34 +88,60 @@ function SpaceView({ history, problem, loadPeriod, loadAround, at, select }) {
     <${BaselineProgress} ...${history} />
     <${ErrorMessage} problem=${problem} />
     ${filterOpen(history.updates).map((update) => html`<${UpdateRow} key=${update.id} update=${update} />`)}
-    ${lastRollback && html`<${RollbackResult} info=${info} ...${lastRollback}
-      onUndo=${() => setRollbackTarget(undoMoment(lastRollback.response.left_snapshot))}
+    ${lastRollback && html`<${SpaceRollbackResult} space=${space} ...${lastRollback} onUndo=${setRollbackTarget}
       onClose=${() => setLastRollback(null)} />`}
     <${ZoomableTimeline} history=${history} rows=${rows} selected=${selected} loadPeriod=${loadPeriod} onStep=${stepVersion}
       onPick=${selectTime} />
     <div class="split">
-      <${HistoryList} rows=${rows} selected=${selected} info=${info} />
+      <${HistoryList} rows=${rows} selected=${selected ?? (at && { ref: at })} info=${info} />
       <div class="then">
         <header class="moment">
           <button type="button" aria-label="One version earlier" onClick=${() => stepVersion(-1)}
-            disabled=${(selected?.lvc ?? info.lvc) <= info.undo_from_lvc}>‹</button>
-          <button type="button" aria-label="One version later" onClick=${() => stepVersion(1)} disabled=${!selected}>›</button>
+            disabled=${(selected?.lvc ?? info.lvc) === 0}>‹</button>
+          <button type="button" aria-label="One version later" onClick=${() => stepVersion(1)} disabled=${!at}>›</button>
           ${selected
             ? html`<${SelectedMoment} moment=${selected} onNow=${() => select(null)} onRollBack=${() => setRollbackTarget(selected)} />`
-            : html`<h2>Now</h2><span class="dim">${selectionHint(lookupProblem)}</span>`}
+            : !at && html`<h2>Now</h2><span class="dim">Select a moment on the timeline or in the list to compare it or roll back to it.</span>`}
         </header>
-        <${Content} key=${selected?.ref ?? "live"} space=${space} at=${selected?.ref ?? "live"} lvc=${info.lvc}
-          length=${selected ? selected.bytes : info.size} />
+        <${ErrorMessage} problem=${stepProblem} />
+        ${at && !selected ? html`<${Loading} problem=${lookup.problem} />` : html`
+          <${Content} key=${selected?.ref ?? "live"} space=${space} at=${selected?.ref ?? "live"} lvc=${info.lvc}
+            length=${selected ? selected.bytes : info.size} path=${path} onPath=${setPath} />`}
       </div>
     </div>
     ${rollbackTarget && html`
-      <${SpaceRollbackDialog} info=${newestInfo} moment=${rollbackTarget} onClose=${() => setRollbackTarget(null)}
+      <${SpaceRollbackDialog} space=${space} moment=${rollbackTarget} onClose=${() => setRollbackTarget(null)}
         onDone=${finishRollback} />`}`;
 }
 
-function selectionHint(lookupProblem) {
-  if (!lookupProblem) return "Select a moment on the timeline or in the list to compare it or roll back to it.";
-  return lookupProblem.code === "gone" ? "Another space had this name then." : "The selected moment is no longer retained.";
+/**
+ * Returns `[step, problem]`. `step(delta)` selects the version that is `delta` away from `lvc` or, if that is not retained,
+ * the nearest one in the same direction. `problem` explains why there is none.
+ */
+function useVersionSteps({ info, snapshots }, at, lvc, select) {
+  const [failure, setFailure] = useState(null);
+  const isSearching = useRef(false);
+  const findRetained = (targetLvc) => get(readPath(info, `/moment?at=lvc:${targetLvc}`)).then(() => `lvc:${targetLvc}`, (problem) => {
+    if (problem.code !== "outside_window") throw problem;
+    // A node without an archive does not name the nearest versions, but still has the snapshots.
+    const versions = [problem.beforeLvc, problem.afterLvc, info.undo_from_lvc].filter(Number.isInteger);
+    const [nearest] = [...versions.map((known) => [known, `lvc:${known}`]), ...snapshots.map(({ lvc: known, id }) => [known, `${id}`])]
+      .filter(([known]) => Math.sign(known - lvc) === Math.sign(targetLvc - lvc))
+      .sort(([a], [b]) => Math.abs(a - targetLvc) - Math.abs(b - targetLvc));
+    if (!nearest) throw problem;
+    return nearest[1];
+  });
+  const step = async (delta) => {
+    const targetLvc = Math.max(0, lvc + delta);
+    if (lvc === null || targetLvc === lvc || isSearching.current) return;
+    if (targetLvc >= info.undo_from_lvc) return select(versionRef(info, targetLvc));
+    const startHash = location.hash;
+    isSearching.current = true;
+    const ref = await findRetained(targetLvc).catch((problem) => setFailure({ at, problem }));
+    isSearching.current = false;
+    if (ref && location.hash === startHash) select(ref);
+  };
+  return [step, failure && failure.at === at && failure.problem];
 }
 
 /** Shows the counters that trigger the next baseline snapshot, and their thresholds. */
@@ -186,15 +210,4 @@ function SelectedMoment({ moment, onNow, onRollBack }) {
     ${!hasRole("write") && html`<span class="dim">This token is read-only.</span>`}
     <button type="button" onClick=${onNow}>Now</button>
     <${WriteButton} kind="main" id="go-back" onClick=${onRollBack}>Roll back to here …<//>`;
-}
-
-function RollbackResult({ info, response, moment, onUndo, onClose }) {
-  const durationText = response.took_ms ? ` in ${formatDuration(response.took_ms)}` : "";
-  return html`<p class="good" role="status" id="done">
-    Back at ${moment.name}: ${pluralize(response.undone ?? response.from_lvc - response.to_lvc, "change")} undone${durationText}.${" "}
-    The replaced state is${" "}
-    <a href=${spaceLink(info.name, info.uid, response.left_snapshot)}>snapshot ${response.left_snapshot}</a>.${" "}
-    ${!moment.isUndo && html`<${WriteButton} onClick=${onUndo}>Undo …<//> `}
-    <button type="button" onClick=${onClose} aria-label="Close">×</button></p>
-    <${Warnings} report=${response} />`;
 }

@@ -4,7 +4,7 @@ import { get, readPath } from "./session.js";
 import { useLoad } from "./store.js";
 import { formatPath, formatSize, pluralize } from "./format.js";
 import { Loading } from "./components.js";
-import { formatValue, Tree } from "./tree.js";
+import { formatValue, Tree, Truncated } from "./tree.js";
 
 const CHANGES_MAX = 200;
 const LARGE_STATE_BYTES = 1 << 20;
@@ -14,8 +14,7 @@ const INLINE_VALUE_CHARS = 40;
  * Shows the state at the moment `at`, where it has `length` bytes. A large state is loaded only on request. If `at` is
  * `live`, the state is reloaded whenever the current version `lvc` changes.
  */
-export function StateViewer({ space, at, lvc, length }) {
-  const [path, setPath] = useState("");
+export function StateViewer({ space, at, lvc, length, path, onPath }) {
   const [showsAll, setShowsAll] = useState(false);
   const shouldLoad = path || showsAll || length <= LARGE_STATE_BYTES;
   const query = new URLSearchParams({ path, at });
@@ -24,13 +23,13 @@ export function StateViewer({ space, at, lvc, length }) {
   const submitPath = (event) => {
     event.preventDefault();
     const enteredPath = new FormData(event.currentTarget).get("path").trim();
-    setPath(enteredPath && !enteredPath.startsWith("/") ? `/${enteredPath}` : enteredPath);
+    onPath(enteredPath && !enteredPath.startsWith("/") ? `/${enteredPath}` : enteredPath);
   };
   return html`<section aria-label="State">
     <header>
       <h3>${at === "live" ? "State now" : "State then"}</h3>
       <form onSubmit=${submitPath}>
-        <input name="path" type="search" placeholder="players/ann" aria-label="Path of a field" size="18" />
+        <input name="path" defaultValue=${path.slice(1)} type="search" placeholder="players/ann" aria-label="Path of a field" size="18" />
         <button>Show</button>
       </form>
     </header>
@@ -42,7 +41,7 @@ export function StateViewer({ space, at, lvc, length }) {
 }
 
 const renderSide = (change, side, charsMax) =>
-  side in change ? formatValue(change[side], charsMax) : html`<span class="dim">absent</span>`;
+  side in change ? html`<${Truncated} text=${formatValue(change[side])} charsMax=${charsMax} />` : html`<span class="dim">absent</span>`;
 
 /** Names the types of a change that the values alone do not show, such as from a Decimal to its text. */
 const TypeChange = ({ change }) => change.types && html` <span class="dim">(${change.types.join(" → ")})</span>`;
@@ -98,7 +97,8 @@ export function SaveChanges({ space, lvc }) {
 const unbrokenWords = (text, separators) => text.split(separators).map((word) => html`<span class="word">${word}</span>`);
 
 const ValueCell = ({ change, side }) => html`<td>${side in change
-  ? html`<span class=${side}>${unbrokenWords(formatValue(change[side]), /(?<=[ ,]|":)/)}</span>`
+  ? html`<span class=${side}><${Truncated} text=${formatValue(change[side])}
+    render=${(text) => unbrokenWords(text, /(?<=[ ,]|":)/)} /></span>`
   : renderSide(change, side)}</td>`;
 
 const ChangeTable = ({ changes, columns }) => changes.length > 0 && html`<div class="wide diff"><table class="changes">

@@ -68,14 +68,32 @@ function NoTransfers() {
     <code>lastgood backup create</code> appear here.</p>`;
 }
 
+const isSentToNode = ({ purpose, direction }) => purpose === "install" && direction === "out";
+
+/** Returns the snapshot transfers that these nodes have received. For a node that does not respond, the sender's row remains. */
+async function loadReceived(nodeIds, signal) {
+  const lists = await Promise.all(nodeIds.map((id) => get(`v1/transfers?node=${id}`, signal).catch(() => [])));
+  return lists.flat().filter(({ purpose, direction }) => purpose === "install" && direction === "in");
+}
+
+/**
+ * Keeps the first row of each snapshot transfer, and sorts the rows by age. The receiver's must come first, because only
+ * it knows the outcome if another sender has taken over.
+ */
+function mergeEnds(rows) {
+  const rowsById = Map.groupBy(rows, (row) => row.purpose === "install" ? row.id : row);
+  return [...rowsById.values()].map(([first]) => first).sort((a, b) => Date.parse(b.started) - Date.parse(a.started));
+}
+
 export function Transfers({ cluster }) {
   const { value: localTransfers, problem } = useTransfers();
   const peers = otherNodes(cluster);
+  const receiverIds = [...new Set(localTransfers?.filter(isSentToNode).map(({ peer }) => peer))].sort();
+  const received = useLoad((signal) => loadReceived(receiverIds, signal), [receiverIds.join()], 1000);
   // In a node's status, `copy` is the snapshot transfer that it is receiving.
-  const remoteTransfers = (cluster?.nodes ?? [])
-    .filter(({ copy: transfer }) => transfer && !localTransfers?.some((local) => local.id === transfer.id && local.direction === "in"))
-    .map((node) => ({ ...node.copy, node: node.id }));
-  const rows = localTransfers && [...remoteTransfers, ...localTransfers];
+  const copies = (cluster?.nodes ?? []).filter(({ copy }) => copy).map((node) => ({ ...node.copy, node: node.id }));
+  const rows = localTransfers && mergeEnds([...localTransfers.filter((transfer) => !isSentToNode(transfer)),
+    ...received.value ?? [], ...copies, ...localTransfers.filter((transfer) => isSentToNode(transfer) && !received.isStale)]);
   return html`<h1>Transfers</h1>
     <${Loading} value=${localTransfers} problem=${problem} />
     ${rows?.length === 0 && html`<${NoTransfers} />`}

@@ -10,17 +10,21 @@ const LEAF_CHARS_MAX = 2000;
 
 const isContainer = (value) => typeof value === "object" && value !== null && !JSON.isRawJSON?.(value);
 
-export const truncate = (text, charsMax = 120) => text.length > charsMax ? `${text.slice(0, charsMax)}…` : text;
+/** Shows the first `charsMax` characters of a text, and a button for the rest. `render` converts the shown part to markup. */
+export function Truncated({ text, charsMax = 120, render = (part) => part }) {
+  const [isExpanded, setExpanded] = useState(false);
+  if (isExpanded || text.length <= charsMax) return render(text);
+  return html`${render(`${text.slice(0, charsMax)}…`)} <button type="button" class="more" onClick=${() => setExpanded(true)}>
+    show all</button>`;
+}
 
-/** Formats a value on one line, truncated after `charsMax` characters. */
-export const formatValue = (value, charsMax) =>
-  truncate(["string", "object"].includes(typeof value) ? toJson(value) : String(value), charsMax);
+export const formatValue = (value) => ["string", "object"].includes(typeof value) ? toJson(value) : String(value);
 
 const Name = ({ name }) => name !== undefined && html`<span class="key">${name}</span> `;
 
 export function Tree({ value, name, depth = 0 }) {
   if (isContainer(value)) return html`<${Branch} value=${value} name=${name} depth=${depth} />`;
-  return html`<div class="leaf"><${Name} name=${name} />${formatValue(value, LEAF_CHARS_MAX)}</div>`;
+  return html`<div class="leaf"><${Name} name=${name} /><${Truncated} text=${formatValue(value)} charsMax=${LEAF_CHARS_MAX} /></div>`;
 }
 
 function Branch({ value, name, depth }) {
