@@ -147,6 +147,42 @@ func main() {
 		must(0, room.Save(ctx, &other))
 		report("ok", room.Save(ctx, &game))
 		printGold()
+	case "refresh-and-copy":
+		room := must(client.Room(ctx, name))
+		var game, fresh state
+		must(room.Load(ctx, &game))
+		must(0, room.Change(ctx, &fresh, func() error { fresh.Gold++; return nil }))
+		report("ok", room.Save(ctx, &game))
+		must(room.Load(ctx, &fresh))
+		game = fresh
+		report("ok", room.Save(ctx, game))
+		report("ok", room.Save(ctx, &game))
+	case "refresh-beside-a-spectator":
+		room := must(client.Room(ctx, name))
+		var game, fresh state
+		var whole map[string]any
+		must(room.Load(ctx, &game))
+		must(0, room.Change(ctx, &whole, func() error { whole["gems"] = 7; return nil }))
+		report("ok", room.Save(ctx, &game))
+		hasLooked := make(chan bool)
+		go func() { hasLooked <- must(room.Load(ctx, &map[string]any{})) }()
+		<-hasLooked
+		must(room.Load(ctx, &fresh))
+		game = fresh
+		report("ok", room.Save(ctx, &game))
+		whole = nil
+		must(room.Load(ctx, &whole))
+		fmt.Println(whole["gems"])
+	case "initialized-interface":
+		room := must(client.Room(ctx, name))
+		must(room.Load(ctx, &state{}))
+		must(0, room.Save(ctx, map[string]any{"Wait": 5, "gems": 7}))
+		match := struct{ Wait fmt.Stringer }{new(time.Duration)}
+		must(room.Load(ctx, &match))
+		report("ok", room.Save(ctx, &match))
+		var whole map[string]any
+		must(room.Load(ctx, &whole))
+		fmt.Println(match.Wait, whole["gems"])
 	case "copy":
 		room := must(client.Room(ctx, name))
 		var game state

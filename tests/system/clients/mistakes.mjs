@@ -99,6 +99,16 @@ const scenarios = {
     await printGold();
   },
 
+  async 'refresh-and-copy'() {
+    const room = await client.room(name);
+    const game = await room.load();
+    await room.change(earn);
+    await report(() => room.save(game));
+    Object.assign(game, await room.load());
+    await report(() => room.save({ ...game }));
+    await report(() => room.save(game));
+  },
+
   async copy() {
     const room = await client.room(name);
     const game = await room.load();

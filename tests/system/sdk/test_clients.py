@@ -841,11 +841,22 @@ def test_go_get_reports_a_rounded_number(scenario_command, rooms):
         ("concurrent", ["18"]),
         ("refresh", ["conflict", "ok", "conflict", "ok", "14"]),
         ("refresh-and-pause", ["conflict", "conflict", "12"]),
+        ("refresh-and-copy", ["conflict", "ok", "ok"]),
         ("copy", ["14"]),
         ("purchase-as-copy", ["conflict"]),
     ],
 )
 def test_state_is_saved_only_at_the_version_that_it_was_loaded_at(scenario_command, scenario, lines):
+    assert run_scenario(scenario_command(scenario)) == (lines, 0)
+
+
+@pytest.mark.slow
+@scenarios_of(GO)
+@pytest.mark.parametrize(
+    ("scenario", "lines"),
+    [("refresh-beside-a-spectator", ["conflict", "ok", "7"]), ("initialized-interface", ["ok", "5ns 7"])],
+)
+def test_go_keeps_undeclared_fields(scenario_command, scenario, lines):
     assert run_scenario(scenario_command(scenario)) == (lines, 0)
 
 
