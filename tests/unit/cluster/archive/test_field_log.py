@@ -12,20 +12,20 @@ from lastgood.memento.placing import decode_layout, has_state_magic, lay_out_sta
 from lastgood.requests import LogState
 from lastgood_server.cluster.answer import ProblemError
 from lastgood_server.cluster.sandbox import states as sandbox
-from lastgood_server.cluster.service.saved.field_log import FieldLogReader
+from lastgood_server.cluster.service.saved import field_log
 from lastgood_server.node.log.commands import CreateSpaceOp, DeleteSpaceOp, RollbackOp, TakeSnapshotsOp, Tx
 from tests.unit.cluster.archive.members import DAY_S
 
 CONTENTS = SimpleNamespace(decoders=SimpleNamespace(do=AsyncMock(side_effect=lambda task, _: sandbox.do(task))))
 
 
-async def read_log(member, limit):
+async def read_log(member, limit, path="/gold"):
     """Returns the entries, followed by the error that ended the log, if any."""
     entries, start = [], "live"
     while start is not None:
-        request = LogState(space="room", path="/gold", from_=start, limit=limit)
+        request = LogState(space="room", path=path, from_=start, limit=limit)
         try:
-            answer = await FieldLogReader(request, member.reads, CONTENTS, member.rig.machine).read_page()
+            answer = await field_log.FieldLogReader(request, member.reads, CONTENTS, member.rig.machine).read_page()
         except ProblemError as error:
             return [*entries, {"error": error.answer.body["code"]}]
         page = json.loads(answer.body)
@@ -45,14 +45,17 @@ class Game:
         lvc = len(self.members.versions["room"]) - 1
         self.gold_by_lvc[lvc] = sandbox.decode_for_display(self.members.all[0].rig.bytes_of("room"))["gold"]
 
+    def save(self, state):
+        content = self.members.all[0].rig.bytes_of("room")
+        previous = decode_layout(content) if has_state_magic(content) else None
+        layout, writes = lay_out_state(pack_anything(state), 4096, previous)
+        self.change(Tx("room", [*writes], size=layout.size))
+
     async def play(self, save_count):
         for _ in range(save_count):
             self.state["gold"] += self.rng.random() < 0.4
             self.state["tiles"][self.rng.randrange(3)] = self.rng.randbytes(20).hex()
-            content = self.members.all[0].rig.bytes_of("room")
-            previous = decode_layout(content) if has_state_magic(content) else None
-            layout, writes = lay_out_state(pack_anything(self.state), 4096, previous)
-            self.change(Tx("room", [*writes], size=layout.size))
+            self.save(self.state)
             await self.members.wait(self.rng.choice([0, 7, 70]))
 
 
@@ -89,3 +92,14 @@ async def test_log_from_before_images_equals_the_log_from_pages(cluster_of, even
                 assert entries == await read_log(member, limit)
             values = {entry["lvc"]: entry["value"] for entry in entries if "value" in entry}
             assert values and values.items() <= game.gold_by_lvc.items()
+
+
+async def test_index_in_a_deleted_list_is_a_position_in_every_batch(cluster_of):
+    members = cluster_of({"room": 1}, count=1, undo_bytes=100_000)
+    game = Game(members, random.Random(0))
+    for ids in ("xyz", "abc"):
+        game.save({"gold": 0, "bag": [{"id": item_id} for item_id in ids]})
+        await members.wait(70)
+    game.save({"gold": 0})
+    entries = await read_log(members.all[0], 100, "/bag/2")
+    assert [entry.get("value") for entry in entries] == [None, {"id": "c"}, {"id": "z"}]
