@@ -5,19 +5,25 @@ import asyncio
 import gc
 import json
 import random
+import resource
 import shlex
 import sys
 import time
+from argparse import Namespace
+from concurrent.futures import ProcessPoolExecutor
 from datetime import timedelta
+from multiprocessing import get_context
 from pathlib import Path
 from typing import Any, Final
 
 import uvloop
 
 import lastgood
-from benchmarks.harness import Report, local_cluster, machine, options
+from benchmarks.harness import Report, local_cluster, machine, options, processor_s_with_children
+from benchmarks.rollbacks.overpaid_gold import deduct_excess
 from lastgood.files import in_parallel
 from lastgood_server.chaos.game_day.game import Game
+from lastgood_server.tools.local import LocalCluster
 
 STATE_BYTES: Final = 20_000
 GOOD_SAVES: Final = 3  # of each room before the faulty deploy
@@ -95,7 +101,7 @@ class Rooms:
                 self.latencies_s.append(time.monotonic() - started_s)
                 due_s += interval_s
 
-        await asyncio.gather(*map(play, range(CONCURRENT_SAVES)))
+        await asyncio.gather(*map(play, range(CONCURRENT_SAVES if saves_per_s else 0)))
 
     async def count_wrong(self) -> int:
         """Compares each stored state with the one that the correct code produces."""
@@ -126,8 +132,22 @@ async def _timed_command(report: Report, name: str, endpoints: list[str], *argum
     return json.loads(output)
 
 
-async def _respond(report: Report, endpoints: list[str], since: str) -> None:
+def _repair_in_python(endpoints: list[str], since: str, until: str, path: str) -> int:
+    """Returns the number of repaired rooms."""
+    with lastgood.sync.connect(endpoints, timeout_s=120) as store:
+        history: dict[str, Any] = {"since": since, "until": until, "exact_steps": True, "step_fields": path}
+        return len(store.repair("overpaid", deduct_excess, type=dict, prefix="room-", **history).changed)
+
+
+def _cpu_s(cluster: LocalCluster) -> tuple[float, float]:
+    """Returns the CPU time of the child processes that have ended, and that of the nodes."""
+    ended = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return ended.ru_utime + ended.ru_stime, sum(map(processor_s_with_children, cluster.nodes))
+
+
+async def _respond(report: Report, cluster: LocalCluster, since: str, *, is_typed: bool) -> None:
     """Does what an engineer would do after the alert."""
+    endpoints = cluster.endpoints
     selection = ["--prefix", "room-", "--since", since, "--by", "game 1.1"]
     comparison = await _timed_command(report, "changed_fields", endpoints, "changed", *selection, "--fields")
     damaged_path = comparison["unusual"][0]["path"]
@@ -135,27 +155,39 @@ async def _respond(report: Report, endpoints: list[str], since: str) -> None:
     repair = ["repair", "overpaid", "--since", comparison["before"], "--until", comparison["last"], "--exact-steps"]
     repair += ["--step-fields", damaged_path, "--run", SCRIPT]
     await _timed_command(report, "dry_run_on_a_sample", endpoints, *repair, "--prefix", SAMPLE_PREFIX, "--dry-run")
-    result = await _timed_command(report, "repair", endpoints, *repair, "--prefix", "room-")
-    report.add("rooms_repaired", [len(result["changed"])], "rooms")
+    cpu_before_s = _cpu_s(cluster)
+    if is_typed:
+        started_s = time.monotonic()
+        with ProcessPoolExecutor(1, get_context("spawn")) as process:  # the game must not share its interpreter
+            arguments = endpoints, comparison["before"], comparison["last"], damaged_path
+            room_count = await asyncio.wrap_future(process.submit(_repair_in_python, *arguments))
+        report.add("repair", [time.monotonic() - started_s], "s")
+    else:
+        room_count = len((await _timed_command(report, "repair", endpoints, *repair, "--prefix", "room-"))["changed"])
+    report.add("rooms_repaired", [room_count], "rooms")
+    for name, before_s, after_s in zip(("client", "nodes"), cpu_before_s, _cpu_s(cluster), strict=True):
+        report.add(f"{name}_cpu_time_per_room", [1000 * (after_s - before_s) / room_count], "ms")
 
 
-async def _incident(report: Report, endpoints: list[str], rooms: Rooms, faulty_saves: int, saves_per_s: float) -> int:
+async def _incident(report: Report, cluster: LocalCluster, rooms: Rooms, given: Namespace) -> int:
     """Returns the number of rooms that differ from the model."""
+    endpoints = cluster.endpoints
     since = await rooms.deploy(endpoints, "game 1.0", GOOD_SAVES, gain_factor=1)
-    await rooms.deploy(endpoints, "game 1.1", faulty_saves, gain_factor=10)
+    await rooms.deploy(endpoints, "game 1.1", given.faulty_saves, gain_factor=10)
     async with lastgood.connect(endpoints, program="game 1.2", timeout_s=120) as store:
         await rooms.open(store)
         stop = asyncio.Event()
-        game = asyncio.create_task(rooms.keep_playing(saves_per_s, stop))
+        game = asyncio.create_task(rooms.keep_playing(given.saves_per_s, stop))
         started_s = time.monotonic()
         try:
-            await _respond(report, endpoints, since)
+            await _respond(report, cluster, since, is_typed=given.typed)
         finally:
             stop.set()
             await game
         total_s = time.monotonic() - started_s
         report.add("total", [total_s], "s")
-        report.rate("saves_of_the_game", [(len(rooms.latencies_s) / total_s, rooms.latencies_s)])
+        if rooms.latencies_s:
+            report.rate("saves_of_the_game", [(len(rooms.latencies_s) / total_s, rooms.latencies_s)])
         return await rooms.count_wrong()
 
 
@@ -163,7 +195,13 @@ def main(arguments: list[str]) -> int:
     parser = options("incident", __doc__, "incident.json")
     parser.add_argument("--rooms", type=int, default=10_000, help="(default %(default)s)")
     parser.add_argument("--faulty-saves", type=int, default=30, help="of each room (default %(default)s)")
-    parser.add_argument("--saves-per-s", type=float, default=200, help="of the fixed game (default %(default)s)")
+    parser.add_argument(
+        "--saves-per-s",
+        type=float,
+        default=200,
+        help="of the fixed game, which adds to the nodes' CPU time (default 200)",
+    )
+    parser.add_argument("--typed", action="store_true", help="repair with a Python function and type=dict")
     given = parser.parse_args(arguments)
     if given.rooms < CONCURRENT_SAVES:
         parser.error(f"--rooms is {given.rooms}, but each of the {CONCURRENT_SAVES} clients needs a room")
@@ -171,7 +209,7 @@ def main(arguments: list[str]) -> int:
     machine(report)
     rooms = Rooms(given.rooms)
     with local_cluster(given.folder) as cluster:
-        wrong_count = uvloop.run(_incident(report, cluster.endpoints, rooms, given.faulty_saves, given.saves_per_s))
+        wrong_count = uvloop.run(_incident(report, cluster, rooms, given))
     report.add("rooms_that_differ_from_the_model", [wrong_count], "rooms")
     report.save(given.results)
     return int(wrong_count > 0)
