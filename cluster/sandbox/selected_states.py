@@ -9,10 +9,10 @@ import msgspec
 from isal.isal_zlib import crc32
 
 from lastgood.memento import exact
-from lastgood.memento.anything import GENERIC_DECODERS, VALUE_SCHEMA, decode_exact_state, pack_json_text
+from lastgood.memento.anything import GENERIC_DECODERS, VALUE_SCHEMA, decode_exact_state
 from lastgood.memento.frame import Kind, Memento, MementoError, encode_memento_header
 from lastgood.memento.placing import payload_as_bytes
-from lastgood.memento.plain import pack_plain
+from lastgood.memento.plain import NO_SCHEMA, pack_plain
 from lastgood.states.differences import find_type_changes
 from lastgood.states.fields import NOT_FINITE, is_same, json_of, stringify_non_finite
 from lastgood.states.selection import Selection
@@ -117,7 +117,10 @@ class PackedState(SelectedState):
 
 def pack_part(part: Any, state: Memento) -> Memento:
     """Packs a part of a decoded state without changing its types or its numbers."""
-    return pack_json_text(exact.encode(part)) if state.kind is Kind.JSON else pack_plain(part, VALUE_SCHEMA, exact=True)
+    if state.kind is Kind.PLAIN:
+        return pack_plain(part, VALUE_SCHEMA, exact=True)
+    payload = exact.encode(part) if state.kind is Kind.JSON else msgspec.msgpack.encode(part)
+    return Memento(kind=state.kind, schema=VALUE_SCHEMA, version=1, fingerprint=NO_SCHEMA, payload=payload)
 
 
 def memento_json(memento: Memento) -> bytes:

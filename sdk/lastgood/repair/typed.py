@@ -13,7 +13,7 @@ from lastgood.changing.edits import Edit, pack_states
 from lastgood.changing.inheritance import inherit_from_past
 from lastgood.changing.origins import Origins
 from lastgood.changing.unseen import needs_tracing
-from lastgood.memento.anything import GENERIC_DECODERS, pack_anything
+from lastgood.memento.anything import GENERIC_DECODERS, is_plain_value, pack_anything
 from lastgood.memento.frame import Memento, MementoError, Unsavable
 from lastgood.memento.mirrors import has_fields, is_model
 from lastgood.repair.history import SpaceHistory
@@ -50,7 +50,9 @@ class TypedFunction:
             return record | {"now": call.load_now()}
 
         new = call.pack(await call_function(self.function, history.space, build_record))
-        if new is not None and self.kind is None:  # unlike a save, a repair must keep the schema of the state's class
+        # Unlike a save of a plain value, a repair must keep the schema of the state's class.
+        has_schema = any(state and not is_plain_value(state.memento) for state in (now, states[0]))
+        if new is not None and self.kind is None and has_schema:
             return pack_repaired(SavedState(bytes(new)).value, now, states[0])
         return new
 

@@ -18,6 +18,8 @@ def describe_key_clash(value: Any) -> str | None:
             for parent in parents:
                 if type(parent) is dict and len({*map(type, parent)}) > 1 and (clash := _describe_clash(parent)):
                     return clash
+        if not get_referents(*children):  # the last layer is usually the largest
+            return None
         # The collector tracks whatever can contain a dict, and this test is much faster than that of the type.
         parents = [child for child in filter(is_tracked, children) if type(child) in _PARENT_TYPES]
     return None

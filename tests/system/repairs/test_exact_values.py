@@ -1,5 +1,6 @@
 """The tools for incidents agree with a model of a state's history, including the types of all values."""
 
+import re
 from copy import deepcopy
 from datetime import UTC, datetime, timedelta, timezone
 from decimal import Decimal
@@ -124,6 +125,18 @@ def test_tools_agree_with_a_model(store, first_state, changes, fix, is_large):
         assert store.undo_repair(name).left == {}
         assert exactly(space.load()) == texts[-1]
         store.space(f"repair.{name}").delete()  # each later repair would read it
+
+    # A function that receives JSON keeps the types that it returns, and the values that it does not touch.
+    def add_field(record):
+        return record["now"] | {"new": deepcopy(first["a"])}
+
+    if not re.search("nan|inf", exactly(first["a"])):  # JSON lacks these floats, so the repair would fail
+        report = store.repair(f"{name}json", add_field, names=[name], since="version:1", until="version:2")
+        if report.changed:
+            assert exactly(space.load()) == exactly(now | {"new": first["a"]})
+            store.undo_repair(f"{name}json")
+            store.space(f"repair.{name}json").delete()
+        assert all("keys" in reason or "both" in reason for reason in report.left.values())
 
     field, _ = changes[0]
     space.rollback("version:1", only=field)

@@ -206,6 +206,31 @@ async def test_state_of_an_opaque_codec_is_repaired_and_undone(store, incident):
     assert [entry.value async for entry in case.space.log(type=codec)] == ["bad", "goodbad", "bad", "good"]
 
 
+async def test_newer_codec_updates_the_schema_and_an_older_one_keeps_it(incident):
+    old_codec = lastgood.StructCodec(Wallet, name="player", version=1)
+    new_codec = lastgood.StructCodec(Player, version=2)
+    case = await incident(old_codec.pack(Wallet(Decimal(1))), new_codec.pack(Player(Decimal(9), [Item("cap")])))
+    await case.repair(lambda record: record["before"], type=old_codec)
+    assert await case.load(lastgood.Memento) == new_codec.pack(Player(Decimal(1), [Item("cap")]))
+
+    case = await incident(*(old_codec.pack(Wallet(Decimal(number))) for number in (1, 9)))
+    assert not (await case.repair(unchanged, type=new_codec)).changed
+    await case.repair(lambda record: record["before"], type=new_codec)
+    assert await case.load(lastgood.Memento) == new_codec.pack(Player(Decimal(1)))
+    await case.undo()
+    assert await case.load(lastgood.Memento) == old_codec.pack(Wallet(Decimal(9)))
+
+
+async def test_items_of_a_list_keep_their_undeclared_fields(incident):
+    sword, cap = {"name": "sword", "count": 1, "rune": "fire"}, {"name": "cap", "count": 1, "color": "red"}
+    case = await incident([sword], [cap])
+    await case.repair(
+        lambda record: [dataclasses.replace(item, count=2) for item in record["now"] + record["before"]],
+        type=list[Item],
+    )
+    assert await case.load() == [cap | {"count": 2}, sword | {"count": 2}]
+
+
 async def test_state_that_does_not_fit_is_skipped(store, incident):
     case = await incident({"wallet": "1"}, {"wallet": None})
     assert "type=dict" in (await case.repair(unchanged, type=Wallet)).left[case.name]
