@@ -58,6 +58,9 @@ function EntryRow({ entry, deleted, now, reversals, onReverse }) {
   </li>`;
 }
 
+/** The title of a deletion changes as its series grows, and its row must keep the result of "Restore". */
+const rowKey = ({ began, kind, what, by, program, reason }) => `${began}${kind === "deletion" ? [by, program, reason] : what}`;
+
 const repairName = ({ kind, what }) => kind === "repair" && what.split(" ")[1];
 
 /** The ways to reverse an entry, each with a `label`, a `dialog` and its properties. `entries` are ordered newest first. */
@@ -135,7 +138,7 @@ export function Activity({ cluster, isUnresponsive, openUpdateCount, show: filte
       : `No matching activity${mayHaveMore ? ` in the newest ${formatCount(entries.length)} entries` : ""}.`}</p>`}
     <ol class="stream">${datedEntries.flatMap(({ entry, heading }) => html`
       ${heading && html`<li class="day" key=${heading}><h2>${heading}</h2></li>`}
-      <${EntryRow} key=${`${entry.began}${entry.what}`} entry=${entry} deleted=${deleted} now=${now}
+      <${EntryRow} key=${rowKey(entry)} entry=${entry} deleted=${deleted} now=${now}
         reversals=${reversalsOf(entry, entries)} onReverse=${setActiveReversal} />`)}</ol>
     ${mayHaveMore && (entries.length < ENTRIES_MAX
       ? html`<button type="button" onClick=${() => setLimit(Math.min(ENTRIES_MAX, 2 * limit))}>Earlier</button>`

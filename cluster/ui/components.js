@@ -74,7 +74,9 @@ export function Dialog({ title, onClose, isPersistent, children }) {
   // A text selection that begins in the dialog and ends outside it also causes a click on the backdrop.
   const wasPressedOutside = useRef(false);
   const closeOnBackdropClick = (event) => event.target === ref.current && wasPressedOutside.current && !isPersistent && onClose();
-  return html`<dialog ref=${ref} aria-labelledby=${titleId} onClose=${onClose} onClick=${closeOnBackdropClick}
+  // Holding Enter must not confirm a question that the first keystroke has just opened.
+  const ignoreHeldEnter = (event) => event.repeat && event.key === "Enter" && event.preventDefault();
+  return html`<dialog ref=${ref} aria-labelledby=${titleId} onClose=${onClose} onClick=${closeOnBackdropClick} onKeyDown=${ignoreHeldEnter}
     onPointerDown=${(event) => { wasPressedOutside.current = event.target === ref.current; }}>
     <div class="inside"><h2 id=${titleId}>${title}</h2>${children}</div>
   </dialog>`;

@@ -29,16 +29,21 @@ function mayBeRestorable({ named: listedSpaces, spaces: spaceCount, began, at },
   return isListTruncated || deleted.spaces.some(isOfEntry);
 }
 
-/** Returns the `{name, uid}` of the spaces that an entry deleted. If it deleted a name repeatedly, the last space counts. */
+/** Returns the spaces that an entry deleted. If it deleted a name repeatedly, the last space counts. */
 async function loadDeletedSpaces(entry) {
   const isOfEntry = (event) => entry.began <= event.at && event.at <= entry.at
     && ["by", "program", "reason"].every((field) => (event[field] ?? null) === entry[field]);
-  const events = (await loadEvents({ types: "space.deleted" })).filter(isOfEntry);
-  return [...new Map(events.map(({ space: name, uid }) => [name, { name, uid }])).values()];
+  const events = await loadEvents({ types: "space.deleted" });
+  // The deletions of a rollback have no events of their own, but are in the list of deleted spaces.
+  const deletions = [...events, ...await get(`v1/deleted?limit=${DELETED_SPACES_MAX}`)];
+  const laterUids = new Set(deletions.filter(({ at, deleted }) => (at ?? deleted) > entry.at).map(({ uid }) => uid));
+  const spaces = events.filter(isOfEntry).map(({ space: name, uid }) => ({ name, uid, wasDeletedAgain: laterUids.has(uid) }));
+  return [...new Map(spaces.map((space) => [space.name, space])).values()];
 }
 
 /** Returns null if the space exists afterwards, and otherwise the reason. Throws if the node could not decide. */
 async function restoreSpace(space) {
+  if (space.wasDeletedAgain) return "Deleted again later";
   try {
     await request("POST", spacePath(space.name, "/restore"), { body: { uid: space.uid } });
     return null;

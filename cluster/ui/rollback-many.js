@@ -14,10 +14,30 @@ const permanentError = (message) => Object.assign(new Error(message), { status: 
 export async function previewRollback(body, signal) {
   const { fence, steps, ...target } = body;
   const report = await withoutEffect(request("POST", "v1/rollbacks", { body: { ...target, dry_run: true }, signal }));
-  const { changed, writes, made, restored, deleted, overwritten, taken, spaces } = report;
+  const { changed, writes, made, restored, deleted, overwritten, taken, digest, spaces } = report;
   const values = spaces?.map(({ space, changes }) => [space, changes]);
   // `taken` changes if the label is given to newer snapshots, which have other values.
-  return { body, report, effect: [changed, writes, made, restored, deleted, overwritten, taken, values] };
+  return { body, report, effect: [changed, writes, made, restored, deleted, overwritten, taken, digest, values] };
+}
+
+/** Like `previewRollback`, but if the label was given to spaces individually, it selects the spaces that have it. */
+export async function previewSelection(body, signal) {
+  try {
+    return await previewRollback(body, signal);
+  } catch (problem) {
+    if (body.names || !/(name a prefix|has no snapshot '@[^']*')$/.test(problem.message)) throw problem;
+  }
+  const { prefix = "", ...target } = body;
+  const label = body.to.replace(/^@/, "");
+  const names = new Set();
+  let after;
+  do {
+    const page = await get(`v1/snapshots?${new URLSearchParams({ prefix, label, limit: 1000, ...(after && { after }) })}`, signal);
+    for (const { space } of page.snapshots) names.add(space);
+    after = page.next;
+  } while (after);
+  if (!names.size) throw permanentError(`No snapshot${prefix && ` of a space that begins with “${prefix}”`} has the label “${label}”.`);
+  return { ...await previewRollback({ ...target, names: [...names] }, signal), labelledCount: names.size };
 }
 
 async function planRouteRollback({ update, service }, signal) {

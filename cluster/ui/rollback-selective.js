@@ -7,7 +7,7 @@ import { formatCount, formatExactTime, formatTimeInput, pluralize } from "./form
 import { Dialog, SpaceLinks } from "./components.js";
 import { ConfirmationControls, reasonOf, useConfirmation, withoutEffect } from "./confirmation.js";
 import { FieldChanges } from "./state.js";
-import { describeCounts, previewRollback, sendRollback } from "./rollback-many.js";
+import { describeCounts, previewSelection, sendRollback } from "./rollback-many.js";
 import { ReversalDialog } from "./undo.js";
 import { Details, FullRollbackCosts, SelectiveRollbackCosts, SnapshotTime, Verdict, Warnings } from "./warnings.js";
 
@@ -15,12 +15,12 @@ const SPACES_SHOWN = 20;
 const AUTHORS_SHOWN = 3;
 // Each is offered once a refusal, or the reason for a skipped space, has named its command-line option.
 const OVERRIDES = {
-  all: "Select all spaces",
   keep_new: "Keep the spaces that were created since",
   force: "Delete the newer spaces, even though that cannot be undone",
   or_before: "Use the nearest earlier state that is retained",
   across_migrations: "Restore values from before a migration as they are",
 };
+const OPPOSITE_OVERRIDES = { keep_new: "force", force: "keep_new" };
 const compareNames = new Intl.Collator("en", { numeric: true }).compare;
 
 /** Says how many spaces match the condition or would change. */
@@ -52,11 +52,12 @@ function caveat({ only, where }, suggestion) {
     && "The compared saves have this change too, so the condition may also match valid values.";
 }
 
-function Preview({ report, body, suggestion, children }) {
+function Preview({ report, body, labelledCount, suggestion, children }) {
   const { spaces } = report;
   const caveatText = caveat(body, suggestion);
   return html`<div id="dry-run">
     <${Verdict} report=${report} changedBy=${body.changed_by} />
+    ${labelledCount && html`<p>This covers only the ${pluralize(labelledCount, "space")} with that label.</p>`}
     <${SnapshotTime} ...${report} />
     ${targetTime(report) && html`<p class="dim">
       The moment is <time datetime=${report.to} title=${report.to}>${formatExactTime(report.to, clock.now())}</time>.</p>`}
@@ -104,7 +105,7 @@ function confirmLabel(report, isOutdated) {
 
 /** Adds the `laterSaves` of `author` to the preview of a period: their `count` and the time of the `last`, or a `problem`. */
 async function loadPreview(body, author, signal) {
-  const preview = await previewRollback(body, signal);
+  const preview = await previewSelection(body, signal);
   if (!body.until) return preview;
   const query = new URLSearchParams({ since: body.until, changed_by: author, prefix: body.prefix, limit: 1 });
   const laterSaves = await get(`v1/changes?${query}`, signal).then(({ authors }) => {
@@ -160,7 +161,6 @@ export function SelectiveRollbackDialog({ prefix = "", names, since = "", by = "
   const offeredOverrides = useRef(new Set()).current;
   const messages = [problem?.message, ...report?.without ?? []].join(" ");
   for (const name of Object.keys(OVERRIDES)) if (messages.includes(`--${name.replace("_", "-")}`)) offeredOverrides.add(name);
-  if (messages.includes("name a prefix")) offeredOverrides.add("all");  // an empty field cannot name the empty prefix
   const period = useRef(suggestion?.period);
   const pinnedMoments = useRef(new Map()).current;  // by the entered text, so that `10m ago` means the same in each preview
   const authorListId = useId();
@@ -176,7 +176,7 @@ export function SelectiveRollbackDialog({ prefix = "", names, since = "", by = "
     const fieldText = (name) => form.get(name)?.trim() ?? "";
     setFirstPreview(null);
     setFirstPreview(await confirmation.run(async () => {
-      const { all, ...overrides } = Object.fromEntries([...offeredOverrides].map((name) => [name, form.has(name)]));
+      const overrides = Object.fromEntries([...offeredOverrides].map((name) => [name, form.has(name)]));
       const options = {
         where: fieldText("where"),
         only: form.get("only") === suggestion?.path ? suggestion.path : fieldText("only"),  // a field name may end with a space
@@ -185,7 +185,7 @@ export function SelectiveRollbackDialog({ prefix = "", names, since = "", by = "
         ...overrides,
       };
       // Without a prefix, a label or an update selects its own spaces, as in `lastgood rollback`.
-      const needsPrefix = fieldText("prefix") || all || !options.to || /(^|=)\d{4}-\d\d-\d\dT/.test(options.to);
+      const needsPrefix = fieldText("prefix") || !options.to || /(^|=)\d{4}-\d\d-\d\dT/.test(options.to);
       const scope = names ? { names } : needsPrefix && { prefix: fieldText("prefix") };
       return loadPreview({ ...scope, ...Object.fromEntries(Object.entries(options).filter(([, value]) => value)) }, by);
     }));
@@ -193,6 +193,11 @@ export function SelectiveRollbackDialog({ prefix = "", names, since = "", by = "
   useEffect(() => {
     if (suggestion) showPreview();
   }, []);
+  const toggleOverride = (name) => {
+    const opposite = formElement.current.elements[OPPOSITE_OVERRIDES[name]];
+    if (opposite) opposite.checked = false;
+    showPreview();
+  };
   const extendPeriod = (until) => {
     period.current = { ...period.current, until };
     showPreview();
@@ -229,13 +234,13 @@ export function SelectiveRollbackDialog({ prefix = "", names, since = "", by = "
               disabled=${!!targetsLastGood} required=${!targetsLastGood} /></label>
         </div>
       </fieldset></details>
-      ${preview && html`<${Preview} ...${preview} suggestion=${suggestion}>
+      ${preview && html`<${Preview} ...${preview} labelledCount=${firstPreview.labelledCount} suggestion=${suggestion}>
         <${LaterSaves} author=${by} ...${preview.laterSaves} disabled=${isLocked} onExtend=${extendPeriod} /><//>`}
       <${ConfirmationControls} confirmation=${confirmation} label=${report && confirmLabel(report, isOutdated)}
         hasEffect=${!!report && report.changed + report.made + report.restored > 0} onClose=${onClose}
         previewButton=${html`<button class="main" key="look" disabled=${busy}>${busy ? "Loading preview …" : "Show what would change"}</button>`}>
         ${[...offeredOverrides].map((name) => html`<div class="back" key=${name}><label>
-          <input type="checkbox" name=${name} disabled=${isLocked} onChange=${showPreview} /> ${OVERRIDES[name]}</label></div>`)}
+          <input type="checkbox" name=${name} disabled=${isLocked} onChange=${() => toggleOverride(name)} /> ${OVERRIDES[name]}</label></div>`)}
       <//>
     </form>
   <//>`;

@@ -75,6 +75,7 @@ def sum_results(results: Sequence[SpacesRolledBack]) -> SpacesRolledBack:
         totals["taken"] = taken_times[-1]
         totals["first_taken"] = taken_times[0] if len(taken_times) > 1 else UNSET
     totals["notice"] = _combined_notice(values("notice")) or UNSET
+    totals["digest"] = "-".join(values("digest")) or UNSET
     totals["deletion_risk"] = max(values("deletion_risk"))
     totals["paused_ms"] = max(values("paused_ms"), default=UNSET)
     return with_caveats(replace(results[0], **totals))
