@@ -88,6 +88,7 @@ def test_gap_that_0_6_left_is_filled(tmp_path: Path) -> None:
                 assert state == {"gold": gold, "turn": turn}
 
 
+@pytest.mark.slow
 def test_every_change_survives_upgrade_and_downgrade(tmp_path: Path) -> None:
     created = LocalCluster.create(tmp_path / "c", nodes=1, settings={"level_max": LEVELS[LAST]}, env=environ_of(LAST))
     with created.up() as old, today(old) as new, lastgood.sync.connect(old.endpoints) as store:

@@ -45,6 +45,7 @@ def test_low_level_max_is_refused_before_anything_is_written(tmp_path: Path) -> 
     assert [path.name for path in tmp_path.iterdir()] == ["node.toml"]
 
 
+@pytest.mark.slow
 def test_node_among_lower_peers_reports_both_remedies_and_can_be_downgraded(old: LocalCluster) -> None:
     with today(old) as new:
         pids = [old.pid_of("n1"), old.pid_of("n2")]

@@ -72,6 +72,7 @@ def assert_new_n2_serves(cluster: LocalCluster, machine: LocalCluster) -> None:
     until(lambda: at(cluster, "n1").ask("GET", f"{MEMBERS}/n3/safe-to-restart").status == 200)
 
 
+@pytest.mark.slow
 def test_removed_node_that_still_runs_does_not_take_the_place_of_the_named_machine(tmp_path: Path) -> None:
     with LocalCluster.create(tmp_path / "c", settings=PATIENT).up() as cluster, new_machine(cluster) as machine:
         api = at(cluster, "n1")

@@ -142,6 +142,7 @@ def test_available_pins_are_used_unless_they_are_disabled(project, monkeypatch, 
     assert project.versions() == {"core": version}
 
 
+@pytest.mark.slow
 def test_pin_without_a_wheel_falls_back_to_the_ranges(project, capsys):
     project.publish("core", 1, OTHER_PYTHON)
     project.publish_source_that_fails_to_compile()

@@ -135,6 +135,7 @@ def test_distant_dry_run_repair_and_undo_each_need_fewer_round_trips_than_rooms(
     assert incident.run(incident.gold()) == {100}
 
 
+@pytest.mark.slow
 def test_wide_link_carries_as_many_heavy_rooms_at_a_time_as_small_ones(incident: Incident) -> None:
     incident.run(incident.save_large(ROOMS, gold=100, chat_chars=HEAVY_BYTES))
     assert incident.run(incident.count_round_trips(incident.repair(dry_run=True))) < len(ROOMS) / 3
@@ -193,6 +194,7 @@ def test_few_large_rooms_are_in_memory_even_after_many_small_ones(
     assert max(len(names.intersection(large_rooms)) for names in concurrent_names) <= concurrency.SPACES_MIN
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("thin_direction", ["download", "upload"])
 @pytest.mark.parametrize("heavy_part", ["before", "now", "repaired"])
 def test_quick_rooms_do_not_let_the_heavy_ones_after_them_fill_the_link(

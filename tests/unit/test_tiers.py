@@ -94,6 +94,7 @@ def test_all_tests_of_the_working_directory_run_if_it_is_not_the_root(project):
     assert project.events() == ["ordinary"]
 
 
+@pytest.mark.slow
 def test_failed_and_crashed_tests_are_reported_and_never_rerun(project):
     project.add(
         "test_a.py",
@@ -142,6 +143,7 @@ def test_port_range_is_reserved_until_its_owner_releases_it(monkeypatch):
         assert workers.reserve_ports(second) == range(port + 1, port + 10)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("signal_number", [signal.SIGTERM, signal.SIGKILL])
 def test_workers_of_a_killed_run_tear_down_their_fixtures(project, signal_number):
     project.add(

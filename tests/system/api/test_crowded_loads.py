@@ -86,6 +86,7 @@ class Game:
         await self.check_current()
 
 
+@pytest.mark.slow
 async def test_loads_of_a_crowd_follow_every_change(running):
     leader = until(running.leader)
     follower = next(node_id for node_id in running.ids if node_id != leader)

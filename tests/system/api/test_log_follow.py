@@ -80,6 +80,7 @@ def test_follow_repeats_nothing_after_an_earlier_space_is_restored(running, tmp_
             assert values_of(field(1)) == [3]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ending", ["deleted", "replaced", "restored"])
 def test_follow_prints_a_space_that_lived_between_two_polls(running, tmp_path, ending):
     name = f"tent-{ending}"

@@ -107,6 +107,7 @@ BULK_OPERATIONS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("operation", BULK_OPERATIONS)
 def test_responses_do_not_depend_on_catching_up(api: Client, operation: str) -> None:
     room = f"/v1/spaces/room-new-{next(ROOM_NUMBERS)}"

@@ -494,6 +494,7 @@ def test_keys_are_backed_up_and_restored(user: User) -> None:
         store.kv.delete("", recurse=True, all=True)
 
 
+@pytest.mark.slow
 def test_restore_all_can_select_an_earlier_run(user: User) -> None:
     """The latest run contains the data that a bad version wrote."""
     moments = []

@@ -138,6 +138,7 @@ def test_exactly_the_backups_that_the_rules_retain_can_be_restored(game, keep_ho
     assert restored == {game.name(number): room.contents[max(room.contents)] for number, room in open_rooms.items()}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [(), ("--keep-deleted", "3d"), ("--purge-deleted", "3d")])
 def test_cost_of_a_run_does_not_grow_with_the_closed_rooms(game, options, monkeypatch):
     monkeypatch.setattr(repository, "LISTED_PER_SPACE_MAX", 1)

@@ -91,6 +91,7 @@ async def test_correct_store_with_lost_responses_passes(running, pieces):
     assert len(used) == len(set(used)), "a process id goes on after an unknown outcome"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("bug", "silence", "names"),
     [

@@ -178,6 +178,7 @@ def test_start_restarts_only_the_killed_node(
         lastgood_cluster.kill("n9")
 
 
+@pytest.mark.slow
 def test_pytest_finds_the_fixtures(tmp_path: Path) -> None:
     """Pytest must load the plugin through its entry point. Adding `-p` would register it twice."""
     done = subprocess.run(
@@ -227,6 +228,7 @@ def test_failed_server_start_reports_status_and_output(tmp_path: Path, status: i
         cluster.start()
 
 
+@pytest.mark.slow
 def test_start_retries_with_other_ports_after_a_port_conflict(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     chance = random.Random(1)  # by luck the same ports are drawn twice in one of 300 runs
     monkeypatch.setattr(random, "SystemRandom", lambda: chance)

@@ -95,6 +95,7 @@ def test_file_is_not_reapplied_after_all_keys_are_rolled_back(user: User, tmp_pa
         assert [user.run("kv", "get", key) for key in ("route/ap-news/current", "fleet/truck")] == ["v1", "good"]
 
 
+@pytest.mark.slow
 def test_file_can_declare_a_gradual_release(user: User, tmp_path: Path) -> None:
     file = tmp_path / "a.yaml"
 
@@ -130,6 +131,7 @@ def watcher(user: User, tmp_path: Path) -> Iterator[subprocess.Popen[bytes]]:
     assert process.returncode == 0
 
 
+@pytest.mark.slow
 def test_watch_mode_corrects_drift_and_applies_file_changes(
     api: Client, user: User, watcher: subprocess.Popen[bytes], tmp_path: Path
 ) -> None:

@@ -93,6 +93,7 @@ async def test_trace_of_a_write_has_a_span_for_each_stage(cluster: LocalCluster,
     assert not found
 
 
+@pytest.mark.slow
 def test_only_server_failures_mark_a_span_as_an_error(cluster: LocalCluster, collector: Collector) -> None:
     """The OpenTelemetry conventions for HTTP require this."""
     first = cluster.nodes[0]

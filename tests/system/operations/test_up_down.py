@@ -146,6 +146,7 @@ def test_node_that_lost_its_disk_is_shown_as_down(started):
         cluster.wait_ready(timeout_s=0.2, node_ids=["n3", "n1"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_foreground_up_stops_the_nodes_on_a_signal(folder, number):
     with foreground(folder, 1) as process:

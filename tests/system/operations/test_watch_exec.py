@@ -108,6 +108,7 @@ def test_each_confirmed_state_is_delivered_once(api: Client, start: Start) -> No
     assert json.loads(late.next()) == {"gold": 3}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("end", ["confirm", "abort", "deadline"])
 def test_unconfirmed_option_delivers_states_during_an_update(api: Client, start: Start, end: str) -> None:
     place = f"/v1/spaces/edge-tried-{end}"
@@ -126,6 +127,7 @@ def test_unconfirmed_option_delivers_states_during_an_update(api: Client, start:
     assert json.loads(edge.next()) == {"fw": 3 if end == "confirm" else 1}
 
 
+@pytest.mark.slow
 def test_state_is_redelivered_after_the_command_fails(api: Client, start: Start, tmp_path: Path) -> None:
     api.good("PUT", "/v1/spaces/edge-red", {})
     write(api, "edge-red", b"first")
@@ -143,6 +145,7 @@ def test_state_is_redelivered_after_the_command_fails(api: Client, start: Start,
     assert edge.next(after_failures=True) == b"first"  # once more: the command may have done half of the other
 
 
+@pytest.mark.slow
 def test_latest_state_arrives_over_an_unreliable_link(api: Client, start: Start, tmp_path: Path) -> None:
     """The link corrupts bytes, truncates responses, and then drops all traffic for a while."""
     content = os.urandom(2_500_000)

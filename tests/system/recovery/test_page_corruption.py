@@ -147,6 +147,7 @@ def test_corrupt_json_state_is_detected_by_its_checksum(running: LocalCluster, r
         has_repaired(node.http, before + 1)
 
 
+@pytest.mark.slow
 def test_entries_that_touch_corrupt_pages_wait_for_the_repair(running: LocalCluster, room: Room) -> None:
     """The peers have already overwritten these pages, so they reconstruct them from before-images."""
     running.kill("n3")

@@ -118,6 +118,7 @@ def test_surviving_node_becomes_a_new_cluster(started, tmp_path: Path) -> None:
         assert store.space("room").read() == b"good" and store.space("held").load() == "good"
 
 
+@pytest.mark.slow
 def test_archive_stays_readable_across_a_recovery(started) -> None:
     cluster = started()
     with connect(*cluster.endpoints) as store:

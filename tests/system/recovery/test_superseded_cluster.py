@@ -66,6 +66,7 @@ def test_lost_machines_halt_and_clients_stay_with_the_successor(games: LocalClus
             assert shop.execute("select name from item").fetchall() == [("axe",), ("bow",)]
 
 
+@pytest.mark.slow
 def test_active_quorum_keeps_serving_alongside_a_successor(games: LocalCluster) -> None:
     """An operator has recovered a node that was only partitioned."""
     games.stop(["n3"])

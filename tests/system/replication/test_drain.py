@@ -59,6 +59,7 @@ def test_stopped_node_has_nothing_to_replay(started) -> None:
     assert verify(RealDisk(), cluster.node("n1").data).checkpoint_index >= applied > 20
 
 
+@pytest.mark.slow
 async def test_drain_waits_for_open_requests_until_a_second_signal(running: LocalCluster) -> None:
     leader = until(running.leader, "nobody leads")
     get_json(f"{running.node(leader).http}/v1/spaces/w0", {}, "PUT")

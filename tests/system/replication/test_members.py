@@ -156,6 +156,7 @@ def test_dead_machine_is_replaced_and_invalid_changes_are_rejected(three: LocalC
     assert [row["id"] for row in User(cluster, cluster.folder).json("members", "list")] == ["n1", "n2", "n3"]
 
 
+@pytest.mark.slow
 def test_node_with_an_outdated_journal_does_not_make_a_restart_safe(three: LocalCluster) -> None:
     """The node is connected but acknowledges nothing, so stopping another node would block all writes."""
     api, data = at(three, "n1"), three.node("n3").data

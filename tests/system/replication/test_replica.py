@@ -128,6 +128,7 @@ async def test_committed_command_is_readable_on_every_member(site: Site) -> None
     await until(lambda: all(status.reachable and status.match_index for status in leader.peers()))
 
 
+@pytest.mark.slow
 async def test_many_commands_keep_their_order(site: Site) -> None:
     leader = await site.leader()
     commands = [b"%06d" % number * 200 for number in range(2000)]
@@ -145,6 +146,7 @@ async def test_many_commands_keep_their_order(site: Site) -> None:
     assert leader.sync_count < 2000
 
 
+@pytest.mark.slow
 async def test_leader_that_cannot_apply_transfers_leadership(site: Site) -> None:
     """A committed entry waits for a page repair, so the leader cannot wait for its response. The successor has the
     entry."""

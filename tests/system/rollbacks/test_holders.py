@@ -166,6 +166,7 @@ async def test_load_after_a_prefix_guard_holder_is_killed_returns_the_good_state
         assert await (await store.space("player-7")).load() == GOOD
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["fork", "not closing descriptors", "uvloop"])
 def test_surviving_child_process_does_not_keep_a_guard_alive(
     whole: LocalCluster, room: lastgood.sync.Space, kind: str, tmp_path: Path

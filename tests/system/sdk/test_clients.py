@@ -207,6 +207,7 @@ def test_client_saves_each_state_once_and_no_bad_one_after_a_rollback(whole, med
     assert not proxied or f"GET {base}/state 200 W/" in (tmp_path / "log").read_text()
 
 
+@pytest.mark.slow
 @clients(*CLIENTS)
 def test_client_with_a_token_reaches_its_room_at_any_cluster_of_a_fleet(command, fleet):
     name = next(NAMES)
@@ -358,6 +359,7 @@ def test_room_is_deleted_only_if_it_is_unchanged(do, meddler, room):
     assert room.api.ask("GET", room.path).status == 404
 
 
+@pytest.mark.slow
 @clients(*CLIENTS)
 def test_load_waits_for_the_rollback_of_a_guard_whose_abort_failed(do, meddler):
     meddler.once("/abort", refuse(403, "forbidden"))
@@ -517,6 +519,7 @@ def roll_back(room: Room) -> None:
     room.api.good("POST", f"{room.path}/rollback", {"to": "lvc:1"})
 
 
+@pytest.mark.slow
 def test_only_creating_or_saving_a_room_sets_its_policy(back_end, rooms, meddler, prefix):
     def is_conditional(name):
         return rooms[0].api.good("GET", f"/v1/spaces/{prefix}{name}")["policy"]["conditional"]
@@ -602,6 +605,7 @@ def lose_attempts(meddler, save, room, count):
         meddler.once(save, preceded_by(overtake))
 
 
+@pytest.mark.slow
 @todays_back_ends
 @pytest.mark.parametrize(("names", "save"), [("a", SAVE), ("b,a", SAVE_MANY)], ids=["single", "atomic"])
 def test_losing_change_pauses_at_most_twice_and_releases_its_pauses(back_end, rooms, meddler, names, save):

@@ -306,6 +306,7 @@ async def test_full_archive_thins_oldest_history_and_spares_quiet_spaces(tmp_pat
     world.archivist.stop()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("damaged", [None, "heads", "images"])
 async def test_block_of_quiet_spaces_is_spared_without_rewrite(tmp_path, monkeypatch, damaged):
     """`damaged`: a part of the oldest block of the busy ones, which costs nobody else anything."""
@@ -389,6 +390,7 @@ async def test_snapshot_transfer_archives_pending_changes_unless_state_was_inval
     play.world.archivist.stop()
 
 
+@pytest.mark.slow
 async def test_author_streaks_are_counted_without_reading_their_runs(tmp_path, monkeypatch):
     play = Play(tmp_path)
     play.create("room")
@@ -424,6 +426,7 @@ async def test_leader_clock_far_ahead_expires_no_history(tmp_path):
     play.world.archivist.stop()
 
 
+@pytest.mark.slow
 async def test_thinning_keeps_up_with_consecutive_periods(tmp_path):
     play, names = Play(tmp_path, limits=StateLimits(undo_bytes_total=1 << 20)), [f"room-{at}" for at in range(100)]
     keeper, sizes = play.world.archivist, []

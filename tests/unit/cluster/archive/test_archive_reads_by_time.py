@@ -68,6 +68,7 @@ async def test_every_second_is_retained_across_restarts(tmp_path, seed):
     world.archivist.stop()
 
 
+@pytest.mark.slow
 async def test_every_second_is_retained_when_sample_cache_overflows(tmp_path, monkeypatch):
     monkeypatch.setattr(sampler, "CACHED_SAMPLES_MAX", 2)
     rng, world, names = random.Random(4), World(tmp_path, undo_bytes=60_000), [f"room-{at}" for at in range(12)]
@@ -100,6 +101,7 @@ async def test_state_archived_late_keeps_its_creation_time(tmp_path):
     world.archivist.stop()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("known_max", [1, 100])
 @pytest.mark.parametrize("seed", range(2))
 async def test_times_around_lazy_bulk_rollbacks_are_readable(tmp_path, monkeypatch, seed, known_max):
@@ -134,6 +136,7 @@ async def test_times_around_lazy_bulk_rollbacks_are_readable(tmp_path, monkeypat
     world.archivist.stop()
 
 
+@pytest.mark.slow
 async def test_largest_space_loses_its_seconds_first_and_keeps_its_minutes(tmp_path, monkeypatch):
     monkeypatch.setattr(archives, "LEAST_BYTES", 1 << 10)
     world = World(tmp_path, total_bytes=40 << 20)  # of which the archive takes 2 MiB

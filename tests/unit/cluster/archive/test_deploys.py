@@ -98,6 +98,7 @@ def test_overlapping_periods_are_merged():
     assert [(period.since_ms / MINUTE_MS, period.until_ms / MINUTE_MS) for period in periods] == [(90, 170), (171, 211)]
 
 
+@pytest.mark.slow
 async def test_changes_around_a_deploy_are_thinned_only_when_they_expire(service_of):
     service = service_of()
     before_ms = await service.play(20)
@@ -130,6 +131,7 @@ async def test_changes_of_a_large_space_outlive_its_samples_of_each_minute(servi
     assert await service.retained(during_ms) == {True}
 
 
+@pytest.mark.slow
 async def test_newest_deploys_share_a_quarter_of_the_archive(service_of):
     service = service_of({"room": 30_000})
     await service.play(5)

@@ -14,6 +14,7 @@ from lastgood_server.cluster.answer import ProblemError
 from lastgood_server.cluster.sandbox import states as sandbox
 from lastgood_server.cluster.service.saved import field_log
 from lastgood_server.node.log.commands import CreateSpaceOp, DeleteSpaceOp, RollbackOp, TakeSnapshotsOp, Tx
+from tests.tiers import slow_after
 from tests.unit.cluster.archive.members import DAY_S
 
 CONTENTS = SimpleNamespace(decoders=SimpleNamespace(do=AsyncMock(side_effect=lambda task, _: sandbox.do(task))))
@@ -59,7 +60,7 @@ class Game:
             await self.members.wait(self.rng.choice([0, 7, 70]))
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", slow_after(1, [1, 0, 2]))
 @pytest.mark.parametrize("event", ["gap", "thinning", "rollback", "reused name"])
 async def test_log_from_before_images_equals_the_log_from_pages(cluster_of, event, seed):
     members = cluster_of({"room": 1}, count=2, undo_bytes=seed * 1_000)

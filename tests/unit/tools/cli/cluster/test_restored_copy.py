@@ -41,6 +41,7 @@ def assert_refused(directory: Path, advice: str, *options: str) -> None:
     assert files_of(directory) == files_before
 
 
+@pytest.mark.slow
 @pytest.mark.cluster
 def test_copy_starts_with_all_history_of_an_old_cluster_save(tmp_path: Path) -> None:
     archive = ArchiveLimits(capacity_bytes=16 << 20, changes_ms=DAY_MS, age_ms_max=2 * DAY_MS)
