@@ -172,27 +172,36 @@ def _decode_extension(code: int, content: memoryview) -> Any:
     return BUILDERS_BY_NAME[name](parts)
 
 
-def _split_datetime(value: datetime) -> tuple[str, int, str | None]:
-    """Returns the ISO text, the fold and the zone name of a datetime. Date arithmetic depends on the zone.
+class _ZoneKey(str):
+    """The name of a fixed offset that stands in for a zone that `_build_datetime` could not look up."""
 
-    If `_build_datetime` could not look up a zone, its name is preserved as that of a fixed offset.
-    """
-    zone = getattr(value.tzinfo, "key", None)
-    if zone is None and isinstance(value.tzinfo, timezone) and "/" in value.tzinfo.tzname(None):
-        zone = value.tzinfo.tzname(None)
-    return value.isoformat(), value.fold, zone
+    __slots__ = ()
+
+
+def zone_name(value: Any) -> str | None:
+    """Returns the name of a time's zone, such as `Europe/Berlin`, which its text does not include."""
+    zone = getattr(value, "tzinfo", None)
+    if isinstance(zone, timezone):
+        name = zone.tzname(None)
+        return str(name) if isinstance(name, _ZoneKey) or "/" in name else None
+    return getattr(zone, "key", None)
+
+
+def _split_datetime(value: datetime) -> tuple[str, int, str | None]:
+    """Returns the ISO text, the fold and the zone name of a datetime. Date arithmetic depends on the zone."""
+    return value.isoformat(), value.fold, zone_name(value)
 
 
 def _build_datetime(parts: tuple[str, int, str | None]) -> datetime:
-    text, fold, zone_name = parts
+    text, fold, zone_key = parts
     fixed_offset_time = datetime.fromisoformat(text).replace(fold=fold)
-    if zone_name is None:
+    if zone_key is None:
         return fixed_offset_time
     offset = fixed_offset_time.utcoffset()
     try:
-        zoned_time = fixed_offset_time.replace(tzinfo=ZoneInfo(zone_name))
+        zoned_time = fixed_offset_time.replace(tzinfo=ZoneInfo(zone_key))
     except LookupError, OSError, ValueError:  # the zone is unknown, or this process may not open files
-        return fixed_offset_time.replace(tzinfo=timezone(offset or timedelta(), zone_name), fold=0)
+        return fixed_offset_time.replace(tzinfo=timezone(offset or timedelta(), _ZoneKey(zone_key)), fold=0)
     # If the zone's rules have changed since the save, the instant is preserved and the local time changes.
     return zoned_time if zoned_time.utcoffset() == offset else fixed_offset_time.astimezone(zoned_time.tzinfo)
 

@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
-from lastgood.states.fields import is_same, key_as_text
+from lastgood.states.fields import is_equal, key_as_text
 
 Path = tuple[str, ...]
 type Columns = dict[Path, dict[int, str]]  # for each field, the text of its value by the index of the item
@@ -50,7 +50,7 @@ def are_indexes_reliable(
 
 
 def _differing_indexes(first: Sequence[Any], second: Sequence[Any]) -> set[int]:
-    return {index for index, item in enumerate(first) if not is_same(item, second[index])}
+    return {index for index, item in enumerate(first) if not is_equal(item, second[index])}
 
 
 def _has_fixed_fields(*versions: Sequence[Any]) -> bool:

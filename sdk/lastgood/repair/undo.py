@@ -18,7 +18,7 @@ from lastgood.repair import positions
 from lastgood.repair.outcome import Leave
 from lastgood.repair.positions import Path as Path
 from lastgood.repair.saved import SavedState
-from lastgood.states.fields import ABSENT, is_same, key_as_text
+from lastgood.states.fields import ABSENT, is_equal, is_same, key_as_text
 from lastgood.states.items import OldIndexes, match_list_items
 
 _EXACT_ARITHMETIC: Final = Context(prec=10_000, traps=[Inexact])
@@ -77,8 +77,12 @@ def undo_change(old: Any, new: Any, now: Any, counter_paths: Sequence[Path], pat
             for key in keys
         }
         return {key: value for key, value in members.items() if value is not ABSENT}
+    if is_equal(now, new):
+        return old
     if common_type in (list, tuple):
         return type(now)(_undo_list(old, new, now, counter_paths, path))
+    if is_equal(old, new):
+        return now
     if common_type in (set, frozenset):
         added_items = new - old
         removed_items = old - new
@@ -124,7 +128,7 @@ def _undo_list(
     for new_value, old_index, now_index in zip(new, old_indexes, now_indexes, strict=True):
         old_value = ABSENT if old_index is None else old[old_index]
         if now_index is None:
-            if not is_same(old_value, new_value):
+            if not is_equal(old_value, new_value):
                 raise FieldChanged(path, ": an item that it added or changed is gone")
             continue
         value = undo_change(old_value, new_value, now[now_index], counter_paths, (*path, str(now_index)))
@@ -176,7 +180,7 @@ def _undo_by_position(
     if positions.are_indexes_reliable(old, new, now, lambda field: _is_counter((*path, *field), counter_paths)):
         return items
     with suppress(FieldChanged):  # the order is irrelevant if the repair made the same change to every item
-        if all(is_same(undo_at(index, now[0]), items[0]) for index in range(len(now))):
+        if all(is_equal(undo_at(index, now[0]), items[0]) for index in range(len(now))):
             return items
     raise FieldChanged(path, ": its items have no IDs and may be in another order")
 

@@ -141,3 +141,44 @@ def test_tools_agree_with_a_model(store, first_state, changes, fix, is_large):
     field, _ = changes[0]
     space.rollback("version:1", only=field)
     assert exactly(space.load()) == exactly(now | {field: first[field]})
+
+
+def save_history(store, *states):
+    name = f"exact{next(NUMBERS)}."
+    for state in states:
+        store.put(name, state)
+    return store.space(name)
+
+
+@pytest.mark.parametrize("padding", ["", "x" * 5_000], ids=["small", "large"])
+def test_deletion_selects_a_state_that_json_cannot_show(store, padding):
+    name = save_history(store, {"k": 1, "m": {3: 1, "3": 2}, "padding": padding}).name
+    assert [*store.delete_many(prefix=name, where="k = 1").deleted] == [name]
+
+
+def test_rescaled_decimal_confirms_the_position_of_an_item(store):
+    other = {"w": Decimal(2), "g": 2}
+    space = save_history(
+        store, {"r": [{"w": Decimal("1.0"), "g": 1}, other]}, {"r": [{"w": Decimal("1.00"), "g": -1}, other]}
+    )
+    space.rollback("version:1", only="r/*/g")
+    assert exactly(space.load()) == exactly({"r": [{"w": Decimal("1.00"), "g": 1}, other]})
+
+
+@pytest.mark.parametrize("zone", ["Europe/Berlin", "UTC", "Japan"])
+def test_zone_is_distinguished_from_its_offset(store, zone):
+    zoned = NOON.astimezone(ZoneInfo(zone))
+    history = [{"at": at, "other": zoned} for at in (zoned, NOON.astimezone(timezone(zoned.utcoffset())))]
+    space = save_history(store, *history)
+    assert [change.types for change in space.diff_state("version:1").changes] == [[f"datetime[{zone}]", "datetime"]]
+    assert [exactly(entry.value) for entry in space.log(type=dict, limit=2)] == [*map(exactly, history[::-1])]
+    assert [exactly(row.state) for row in store.states(space.name, path="other", type=dict)] == [exactly(zoned)]
+
+    def repair(record):
+        assert exactly(record["steps"][0]["state"]) == exactly(history[1])
+        return record["now"]
+
+    options = {"names": [space.name], "since": "version:1", "steps": True, "step_fields": "at,other", "dry_run": True}
+    assert store.repair(space.name, repair, type=dict, **options).left == {}
+    space.rollback("version:1", only="at")
+    assert exactly(space.load()) == exactly(history[0])
