@@ -49,7 +49,8 @@ class Caveats:
                 names_by_change[change.path.removeprefix("/"), " → ".join(change.types or ())].add(name)
         warnings = []
         for (path, types), names in islice(names_by_change.items(), LISTED_FIELDS_MAX):
-            command = ["lastgood", "rollback", min(names), "--to", self.since, *(("--only", path) if path else ())]
+            only = path.rpartition("/")[0] if types.endswith(" key") else path  # a key belongs to its map
+            command = ["lastgood", "rollback", min(names), "--to", self.since, *(("--only", only) if only else ())]
             warnings.append(
                 f"nothing was changed in {_format_names(names)}, where {path or 'the state'} differs from before only "
                 f"in its type ({types}), which JSON cannot express; to restore it, run `{shlex.join(command)}`"

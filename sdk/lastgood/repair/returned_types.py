@@ -13,7 +13,7 @@ from uuid import UUID
 import msgspec
 
 from lastgood.repair.outcome import Leave
-from lastgood.states.fields import json_of, key_as_text
+from lastgood.states.fields import json_of, key_as_text, zone_name
 
 _SCALARS: Final = (Decimal, date, time, timedelta, UUID, bytes, bytearray, complex)
 _SETS: Final = (set, frozenset)
@@ -35,7 +35,9 @@ def _as_json_value(value: Any) -> Any:
 def keep_returned_types(returned: Any, restored: Any, *, is_hashed: bool = False) -> Any:
     """Combines what the function has returned with `restored`, its JSON with the stored types. Raises Leave."""
     if isinstance(returned, _SCALARS):
-        return returned
+        # A time that was parsed from the input has only the offset of its stored zone.
+        is_parsed = zone_name(restored) and not zone_name(returned) and json_of(returned) == json_of(restored)
+        return restored if is_parsed else returned
     if isinstance(returned, dict) and isinstance(restored, dict):
         return _keep_in_map(returned, restored)
     if not isinstance(returned, (list, tuple, *_SETS)) or not isinstance(restored, (list, tuple, *_SETS)):

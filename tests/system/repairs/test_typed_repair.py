@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from datetime import UTC, date, datetime
 from decimal import Decimal
 from uuid import UUID
+from zoneinfo import ZoneInfo
 
 import msgspec
 import pydantic
@@ -41,6 +42,18 @@ class Player:
 @dataclass
 class Wallet:
     wallet: Decimal
+
+
+@dataclass
+class Notes:
+    counts: dict[str, int]
+    text: str | None
+
+
+@dataclass
+class Order:
+    id: int
+    price: Decimal
 
 
 class ItemModel(pydantic.BaseModel):
@@ -160,6 +173,25 @@ async def test_undeclared_fields_are_preserved(incident, player_type, take, sour
     assert repaired == {"items": [cap, sword], "level": 3}
 
 
+@pytest.mark.parametrize("take", [copy.deepcopy, dataclasses.replace])
+async def test_equal_copy_of_a_past_object_keeps_its_undeclared_fields(incident, caplog, take):
+    lost, kept = ({"id": number, "price": Decimal(number), "note": f"n{number}"} for number in (1, 2))
+    case = await incident([lost, kept], [kept, lost], [kept])
+    await case.repair(
+        lambda record: [*record["now"], take(record["before"][0]), Order(3, Decimal(3))], type=list[Order], steps=True
+    )
+    assert await case.load() == [kept, lost, {"id": 3, "price": Decimal(3)}]
+    assert "undeclared" not in caplog.text
+
+
+@pytest.mark.parametrize(("name", "changes"), [("ambiguous", {}), ("modified", {"price": Decimal(5)})])
+async def test_unclear_copy_of_a_past_object_is_reported(incident, caplog, name, changes):
+    case = await incident([{"id": 1, "price": Decimal(1), name: number} for number in (1, 2)], [])
+    await case.repair(lambda record: [dataclasses.replace(record["before"][1], **changes)], type=list[Order])
+    assert (await case.load())[0].keys() == {"id", "price"}
+    assert f"drops the undeclared field {name!r}" in caplog.text
+
+
 async def test_returning_before_keeps_the_current_undeclared_fields(incident):
     case = await incident({"wallet": "1", "level": 1, "lost": 1}, {"wallet": "9", "level": 2})
     await case.repair(lambda record: record["before"], type=Wallet)
@@ -277,6 +309,34 @@ async def test_returned_value_keeps_its_type(incident, state_type, value, damage
     assert repr(await case.load()) == repr(damaged)
 
 
+@pytest.mark.parametrize(
+    ("changes", "expected"),
+    [
+        ({"counts": {"7": 2, 8: 1}}, Notes({"7": 2, "8": 1}, None)),
+        ({"counts": {7: 1}}, Notes({"7": 1}, None)),
+        ({"text": NOON}, Notes({"7": 2}, "2026-12-21T12:00:00Z")),
+        ({"text": b"x"}, Notes({"7": 2}, "eA==")),
+    ],
+)
+async def test_class_can_load_what_an_untyped_function_returns(incident, changes, expected):
+    case = await incident(Notes({"7": 1}, "a"), Notes({"7": 2}, None))
+    await case.repair(lambda record: record["now"] | changes)
+    assert await case.load(Notes) == expected
+
+
+async def test_parsed_time_keeps_its_stored_zone(incident):
+    good, bad = ({"at": NOON.replace(day=day, tzinfo=ZoneInfo("Europe/Berlin"))} for day in (1, 2))
+    case = await incident(good, bad)
+    assert not (await case.repair(lambda record: {"at": datetime.fromisoformat(record["now"]["at"])})).changed
+    await case.repair(lambda record: {"at": datetime.fromisoformat(record["before"]["at"])})
+    assert repr(await case.load()) == repr(good)
+
+    case = await incident(good, bad)
+    in_paris = {"at": bad["at"].replace(tzinfo=ZoneInfo("Europe/Paris"))}
+    await case.repair(lambda _: in_paris)
+    assert repr(await case.load()) == repr(in_paris)
+
+
 async def test_json_values_beside_returned_types_regain_their_stored_types(incident):
     case = await incident({}, {"ids": {UUID(int=1)}, "prices": {Decimal(1)}, "bought": {3: NOON, 4: NOON}})
 
@@ -305,6 +365,13 @@ async def test_report_points_to_the_rollback_of_a_changed_type(whole, tmp_path, 
     await asyncio.to_thread(User(whole, tmp_path).run, *shlex.split(warning.split("`")[1])[1:])
     assert repr((await case.load())["hp"]) == "1.0"
     assert (await case.load())["tags"] == {"a", "b"}
+
+
+async def test_report_points_to_the_map_of_a_changed_key(whole, tmp_path, incident):
+    case = await incident({"hp": 1, "bought": {3: 1}}, {"hp": 2, "bought": {"3": 1}})
+    (warning,) = (await case.repair(unchanged)).warnings
+    await asyncio.to_thread(User(whole, tmp_path).run, *shlex.split(warning.split("`")[1])[1:])
+    assert await case.load() == {"hp": 2, "bought": {3: 1}}
 
 
 @pytest.mark.parametrize("padding", ["", "x" * 5_000], ids=["small", "large"])
