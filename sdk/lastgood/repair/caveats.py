@@ -3,13 +3,16 @@
 import shlex
 from collections import defaultdict
 from dataclasses import dataclass, field
-from itertools import islice
-from typing import Final
+from datetime import datetime
+from itertools import chain, islice
+from typing import Any, Final
 
 from lastgood.answers import FieldChange
+from lastgood.memento.exact import NUMBER_TYPES
 from lastgood.repair.deleted import DELETED_RETENTION
 from lastgood.repair.saved import SavedState
 from lastgood.states.differences import find_type_changes
+from lastgood.states.fields import zone_name
 from lastgood.states.migration_count import CROSSING_ADVICE, migration_count_of, migration_counts_differ
 
 LISTED_NAMES_MAX: Final = 3
@@ -38,6 +41,8 @@ class Caveats:
         """Records whether a space has damage that code which receives JSON could neither see nor repair."""
         self.type_changes.pop(name, None)
         if is_repaired or before is None or all(state.value == state.json_value for state in (before, now)):
+            return
+        if not _has_field_of_several_types([before.displayed_value, now.displayed_value]):
             return
         for change in find_type_changes(before.displayed_value, now.displayed_value, 1):
             self.type_changes[name] = FieldChange(change.item_path or change.path, types=change.types)
@@ -82,6 +87,28 @@ class Caveats:
         if self.may_miss_deletions:
             warnings.append("spaces deleted since --since may no longer be kept, in which case they are not reported")
         return warnings + self._describe_type_changes(skipped)
+
+
+def _has_field_of_several_types(states: list[Any]) -> bool:
+    """Rules out a change of type much faster than a diff, because all items of a list count as one field."""
+    pending = [states]
+    while pending:
+        values = [value for value in pending.pop() if value is not None]
+        types = set(map(type, values))
+        if len(types) > 1 and not types.issubset(NUMBER_TYPES):
+            return True
+        if datetime in types and len(set(map(zone_name, values))) > 1:
+            return True
+        if dict in types:
+            values_by_key = defaultdict(list)
+            for key, value in chain.from_iterable(map(dict.items, values)):
+                values_by_key[key].append(value)
+            if None in values_by_key:  # it may have been the text "null"
+                return True
+            pending += values_by_key.values()
+        if types & {dict, list, tuple, set, frozenset}:
+            pending.append([*chain.from_iterable(values)])  # keys or items
+    return False
 
 
 def _format_names(names: set[str]) -> str:

@@ -7,14 +7,18 @@ import json
 from datetime import date, time, timedelta
 from decimal import Decimal
 from enum import Enum
+from types import NoneType
 from typing import Any, Final
 from uuid import UUID
 
 import msgspec
 
+from lastgood.memento.exact import encode_if_lossless
 from lastgood.repair.outcome import Leave
 from lastgood.states.fields import json_of, key_as_text, zone_name
 
+SMALL_MAP_MAX: Final = 16
+_JSON_SCALARS: Final = frozenset((str, int, float, bool, NoneType))
 _SCALARS: Final = (Decimal, date, time, timedelta, UUID, bytes, bytearray, complex)
 _SETS: Final = (set, frozenset)
 
@@ -25,6 +29,8 @@ def encode_returned(state: Any) -> bytes:
 
 
 def _as_json_value(value: Any) -> Any:
+    if _is_json(value):
+        return value
     if isinstance(value, dict):
         return {key_as_text(key): _as_json_value(member) for key, member in value.items()}
     if isinstance(value, (list, tuple, *_SETS)):
@@ -32,8 +38,18 @@ def _as_json_value(value: Any) -> Any:
     return msgspec.json.decode(json_of(value)) if isinstance(value, _SCALARS) else value
 
 
+def _is_json(value: Any) -> bool:
+    """Spares the traversal of most of a state. A small map is faster to traverse than to encode."""
+    cls = type(value)
+    if cls is list or (cls is dict and len(value) > SMALL_MAP_MAX):
+        return encode_if_lossless(value) is not None
+    return cls in _JSON_SCALARS
+
+
 def keep_returned_types(returned: Any, restored: Any, *, is_hashed: bool = False) -> Any:
     """Combines what the function has returned with `restored`, its JSON with the stored types. Raises Leave."""
+    if not is_hashed and _is_json(returned):
+        return restored
     if isinstance(returned, _SCALARS):
         # A time that was parsed from the input has only the offset of its stored zone.
         is_parsed = zone_name(restored) and not zone_name(returned) and json_of(returned) == json_of(restored)

@@ -367,6 +367,29 @@ async def test_report_points_to_the_rollback_of_a_changed_type(whole, tmp_path, 
     assert (await case.load())["tags"] == {"a", "b"}
 
 
+@pytest.mark.parametrize(
+    ("good", "bad"),
+    [
+        (Decimal(1), "1"),
+        ({Decimal(1)}, {"1"}),
+        ({None: 1}, {"null": 1}),
+        (NOON.replace(tzinfo=ZoneInfo("Europe/London")), NOON),
+    ],
+    ids=repr,
+)
+async def test_changed_type_within_a_list_is_reported(incident, good, bad):
+    case = await incident([{"id": 1, "value": good}], [{"id": 2, "value": None}, {"id": 1, "value": bad}])
+    (warning,) = (await case.repair(unchanged)).warnings
+    assert "where id=1/value" in warning
+
+
+async def test_states_with_the_same_types_are_not_diffed(incident, monkeypatch):
+    case = await incident([{"id": 1, "price": Decimal(1)}], [{"id": 1, "price": Decimal(2)}, {"id": 2, "price": None}])
+    diffs = []
+    monkeypatch.setattr("lastgood.repair.caveats.find_type_changes", lambda *states: diffs.append(states) or [])
+    assert ((await case.repair(unchanged)).left, diffs) == ({}, [])
+
+
 async def test_report_points_to_the_map_of_a_changed_key(whole, tmp_path, incident):
     case = await incident({"hp": 1, "bought": {3: 1}}, {"hp": 2, "bought": {"3": 1}})
     (warning,) = (await case.repair(unchanged)).warnings
