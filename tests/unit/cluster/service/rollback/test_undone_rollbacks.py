@@ -1,5 +1,7 @@
 """The search for good values after a partial rollback was undone. test_undo_model.py covers random histories."""
 
+from decimal import Decimal
+
 import pytest
 
 from lastgood_server.cluster.answer import ProblemError
@@ -78,6 +80,16 @@ async def test_undo_that_finds_the_damage_again_cancels_the_rollback(leader, und
     assert (await leader.ask(to=undo, **undo_arguments)).changed == 0
     await leader.ask(**GOLD)
     assert gold_of(leader) == {"ann": 5_000, "bob": 2}
+
+
+async def test_undo_accepts_a_removed_value_that_is_back_with_other_digits(leader) -> None:
+    leader.save("a1", {"players": {}})
+    before = pause(leader)
+    await play(leader, ann=Decimal(-1))
+    undo = (await leader.ask(at=before, only="players")).undo
+    await play(leader, ann=Decimal("-1.00"))
+    assert (await leader.ask(to=undo)).changed == 1
+    assert str(gold_of(leader)["ann"]) == "-1"
 
 
 async def test_rollback_of_a_wider_path_ignores_a_rollback_whose_undo_changed_nothing(leader) -> None:
