@@ -9,10 +9,10 @@ from typing import Any, Final
 
 from lastgood.answers import FieldChange
 from lastgood.memento.exact import NUMBER_TYPES
+from lastgood.memento.plain import zone_name
 from lastgood.repair.deleted import DELETED_RETENTION
 from lastgood.repair.saved import SavedState
 from lastgood.states.differences import find_type_changes
-from lastgood.states.fields import zone_name
 from lastgood.states.migration_count import CROSSING_ADVICE, migration_count_of, migration_counts_differ
 
 LISTED_NAMES_MAX: Final = 3

@@ -14,8 +14,9 @@ from uuid import UUID
 import msgspec
 
 from lastgood.memento.exact import encode_if_lossless
+from lastgood.memento.plain import zone_name
 from lastgood.repair.outcome import Leave
-from lastgood.states.fields import json_of, key_as_text, zone_name
+from lastgood.states.fields import json_of, key_as_text
 
 SMALL_MAP_MAX: Final = 16
 _JSON_SCALARS: Final = frozenset((str, int, float, bool, NoneType))
