@@ -97,7 +97,7 @@ test: setup
 
 lint: setup
 	@$(BIN)/ruff format --check . && $(BIN)/ruff check .
-	@$(BIN)/mypy
+	@$(BIN)/mypy --num-workers 2
 
 check: lint
 	@$(BIN)/python -m pytest -q -n $(WORKERS) -m "not slow" tests/tidy tests/unit tests/contract
