@@ -16,8 +16,10 @@ from lastgood_server.cluster.api.route_groups import operations_by_title
 from lastgood_server.cluster.telemetry.metrics import Metrics
 from lastgood_server.tools.cli.main import SECTIONS, cli
 
+type Option = tuple[str, str]  # the syntax and the description that the help shows
 GENERATED_NOTICE: Final = "Generated from the code by `make reference`; do not edit."
 SHARED_OPTION_USES_MIN: Final = 20  # an option is described only once if at least this many commands have it
+REPEATED_MIN: Final = 3  # a command refers to an earlier one with which it shares at least this many options
 EVERYDAY_METHODS: Final[dict[type, str]] = {
     lastgood.Store: "space get put delete states snapshot_many changed rollback repair",
     lastgood.Space: "load save change log diff_state snapshot snapshots rollback",
@@ -30,11 +32,8 @@ OMITTED_METHODS: Final = (
 
 def markdown_table(headings: Iterable[str], rows: Iterable[Iterable[str]]) -> str:
     lines = [list(headings), ["---" for _ in headings], *map(list, rows)]
-    return "".join("| " + " | ".join(map(_escape_cell, line)) + " |\n" for line in lines)
-
-
-def _escape_cell(text: str) -> str:
-    return " ".join(text.split()).replace("|", "\\|")
+    escaped_lines = ([" ".join(cell.split()).replace("|", "\\|") for cell in line] for line in lines)
+    return "".join(f"| {' | '.join(line)} |\n" for line in escaped_lines)
 
 
 def runnable_commands(command: click.Command, context: click.Context) -> Iterator[tuple[click.Command, click.Context]]:
@@ -49,52 +48,56 @@ def runnable_commands(command: click.Command, context: click.Context) -> Iterato
 
 
 def commands_page() -> str:
-    commands = list(runnable_commands(cli, click.Context(cli, info_name="lastgood")))
-    option_counts = Counter(option for command, context in commands for option in _options(command, context))
+    contexts = [context for _, context in runnable_commands(cli, click.Context(cli, info_name="lastgood"))]
+    option_counts = Counter(option for context in contexts for option in _options(context))
     shared_options = [option for option, count in option_counts.items() if count >= SHARED_OPTION_USES_MIN]
-    page = (
-        f"# Commands\n\n{GENERATED_NOTICE} Run a command with `--help` to see examples.\n\n"
-        f"{markdown_table(('section', 'commands'), _command_index(commands))}\n"
-        f"## Common options\n\nA command accepts all of these, unless its description says otherwise.\n\n"
-        f"{_options_table(shared_options)}"
-    )
+    index, body = [], ""
+    tables: dict[click.Context, list[Option]] = {}
     for title, names in SECTIONS.items():
-        page += f"\n## {title}\n"
-        for command, context in commands:
-            if context.command_path.split()[1] in names:
-                page += _command_section(command, context, shared_options)
-    return page
+        groups = {name: [context for context in contexts if context.command_path.split()[1] == name] for name in names}
+        index.append((title, ", ".join(_link(name, group[0]) for name, group in groups.items())))
+        body += f"\n## {title}\n"
+        for context in (context for group in groups.values() for context in group):
+            body += f"\n### {context.command_path}\n\n{_describe_command(context, tables, shared_options)}"
+    page = f"# Commands\n\n{GENERATED_NOTICE} Run a command with `--help` to see examples.\n\n"
+    page += f"{markdown_table(('section', 'commands'), index)}\n## Common options\n\n"
+    page += "A command accepts all of these, unless its description says otherwise.\n\n"
+    return page + _options_table(shared_options) + body
 
 
-def _command_index(commands: list[tuple[click.Command, click.Context]]) -> Iterator[tuple[str, str]]:
-    paths = [context.command_path.split() for _, context in commands]
-    for title, names in SECTIONS.items():
-        anchors = {name: "-".join(next(path for path in paths if path[1] == name)) for name in names}
-        yield title, ", ".join(f"[`{name}`](#{anchor})" for name, anchor in anchors.items())
+def _describe_command(context: click.Context, tables: dict[click.Context, list[Option]], shared: list[Option]) -> str:
+    """Refers to the option `tables` of earlier commands instead of repeating them, and adds its own table to them."""
+    if original := next((other for other in tables if other.command is context.command), None):
+        return f"This is another name for {_link(original.command_path, original)}.\n"
+    usage = [piece for piece in context.command.collect_usage_pieces(context) if piece != "[OPTIONS]"]
+    text = f"```text\n{context.command_path} {' '.join(usage)}\n```\n\n" if usage else ""
+    text += f"{_escape_markup(first_paragraph(context.command.help))}\n"
+    options = [option for option in _options(context) if option not in shared]
+    overlaps = [(other, [option for option in options if option in table]) for other, table in tables.items()]
+    similar, repeated = max(overlaps, key=lambda overlap: len(overlap[1]), default=(context, []))
+    own = tables[context] = [option for option in options if option not in repeated or len(repeated) < REPEATED_MIN]
+    text += f"\n{_options_table(own)}" if own else ""
+    if own != options:
+        text += f"\nIt takes these options of {_link(similar.command_path, similar)}: {_names(repeated)}.\n"
+    if (accepted := [option for option in shared if option in _options(context)]) != shared:
+        text += f"\n[Common options](#common-options): {_names(accepted) or 'none'}.\n"
+    return text
 
 
-def _command_section(command: click.Command, context: click.Context, shared_options: list[tuple[str, str]]) -> str:
-    arguments = [piece for piece in command.collect_usage_pieces(context) if piece != command.options_metavar]
-    usage = " ".join([context.command_path, *arguments])
-    section = (
-        f"\n### {context.command_path}\n\n```text\n{usage}\n```\n\n{_escape_markup(first_paragraph(command.help))}\n"
-    )
-    options = _options(command, context)
-    if own_options := [option for option in options if option not in shared_options]:
-        section += f"\n{_options_table(own_options)}"
-    shared_names = [f"`{name.split()[0]}`" for name, text in shared_options if (name, text) in options]
-    if len(shared_names) < len(shared_options):
-        section += f"\n[Common options](#common-options): {', '.join(shared_names) or 'none'}.\n"
-    return section
+def _link(name: str, context: click.Context) -> str:
+    return f"[`{name}`](#{context.command_path.replace(' ', '-')})"
 
 
-def _options(command: click.Command, context: click.Context) -> list[tuple[str, str]]:
-    """Returns the syntax and the description of each option that the help shows."""
-    records = (option.get_help_record(context) for option in command.params if isinstance(option, click.Option))
-    return [record for record in records if record is not None]
+def _names(options: list[Option]) -> str:
+    return ", ".join(f"`{syntax.split()[0].rstrip(',')}`" for syntax, _ in options)
 
 
-def _options_table(options: list[tuple[str, str]]) -> str:
+def _options(context: click.Context) -> list[Option]:
+    options = (parameter for parameter in context.command.params if isinstance(parameter, click.Option))
+    return [record for option in options if (record := option.get_help_record(context))]
+
+
+def _options_table(options: list[Option]) -> str:
     return markdown_table(("option", "meaning"), ((f"`{name}`", _escape_markup(text)) for name, text in options))
 
 
@@ -159,14 +162,10 @@ def routes_page() -> str:
         "See the [HTTP guide](http.md) for examples.\n"
     )
     for title, operations in operations_by_title().items():
-        rows = (
-            (
-                f"`{operation.method} {operation.path}`",
-                operation.role.name.lower().replace("nobody", "no token needed"),
-                operation.summary,
-            )
-            for operation in operations
-        )
+        rows = []
+        for operation in operations:
+            role = operation.role.name.lower().replace("nobody", "no token needed")
+            rows.append((f"`{operation.method} {operation.path}`", role, operation.summary))
         page += f"\n## {title}\n\n{markdown_table(('route', 'minimum role', 'meaning'), rows)}"
     return page
 

@@ -25,12 +25,24 @@ def test_command_reference_lists_each_option_under_its_command():
     common = set(re.findall(r"^\| `(--[\w-]+)", introduction, flags=re.MULTILINE))
     sections = dict(section.split("\n", 1) for section in commands)
     for command, context in runnable_commands(cli, click.Context(cli, info_name="lastgood")):
-        listed = set(re.findall(r"--[\w-]+", sections[context.command_path]))
+        section = sections[context.command_path]
+        if original := re.search(r"another name for \[`(.*?)`", section):
+            section = sections[original[1]]
+        listed = set(re.findall(r"--[\w-]+", section))
         options = [option for option in command.params if isinstance(option, click.Option) and not option.hidden]
-        if "[Common options]" not in sections[context.command_path]:
+        if "[Common options]" not in section:
             assert common <= {name for option in options for name in option.opts}, context.command_path
             listed |= common
         assert [option.name for option in options if listed.isdisjoint(option.opts)] == [], context.command_path
+
+
+def test_command_reference_refers_only_to_options_that_it_describes():
+    sections = dict(section.split("\n", 1) for section in PAGES["commands.md"]().split("\n### ")[1:])
+    references = re.findall(r"takes these options of \[`(.*?)`\]\S+ (.*)", "".join(sections.values()))
+    assert references
+    for command, names in references:
+        described = re.findall(r"^\| `(-[\w-]+)", sections[command], flags=re.MULTILINE)
+        assert set(re.findall(r"-[\w-]+", names)) <= set(described), command
 
 
 def test_signature_shows_defaults_and_keyword_only_parameters():
