@@ -6,6 +6,7 @@ A *counter* is a number from which the user allows the repair's delta to be subt
 the space.
 """
 
+import re
 from collections.abc import Sequence
 from contextlib import suppress
 from decimal import Context, Decimal, Inexact
@@ -22,6 +23,7 @@ from lastgood.states.fields import ABSENT, is_equal, is_same, key_as_text
 from lastgood.states.items import OldIndexes, match_list_items
 
 _EXACT_ARITHMETIC: Final = Context(prec=10_000, traps=[Inexact])
+_DECIMAL_TEXT: Final = re.compile(r"-?\d+(\.\d+)?", re.ASCII)  # how a class or codec stores a decimal
 
 
 class _Item(NamedTuple):
@@ -88,7 +90,8 @@ def undo_change(old: Any, new: Any, now: Any, counter_paths: Sequence[Path], pat
         removed_items = old - new
         if added_items <= now and not removed_items & now:
             return (now - added_items) | removed_items
-    if common_type is Decimal or {type(old), type(new), type(now)} <= {*NUMBER_TYPES}:
+    are_decimal_texts = common_type is str and all(map(_DECIMAL_TEXT.fullmatch, (old, new, now)))
+    if are_decimal_texts or common_type is Decimal or {type(old), type(new), type(now)} <= {*NUMBER_TYPES}:
         if _is_counter(path, counter_paths):
             return _undo_counter(old, new, now, path)
         raise FieldChanged(path, " (if it is a counter, specify it with --add)")
@@ -102,12 +105,14 @@ def _is_counter(path: Path, counter_paths: Sequence[Path]) -> bool:
 
 def _undo_counter(old: Any, new: Any, now: Any, path: Path) -> Any:
     """Subtracts the repair's delta from `now`. Fractions are computed as decimals, so that none is rounded."""
-    if not any(isinstance(number, float) for number in (old, new, now)):
+    if not any(isinstance(number, float | str) for number in (old, new, now)):
         return now + (old - new)
     try:
         total = _EXACT_ARITHMETIC.add(to_decimal(now), _EXACT_ARITHMETIC.subtract(to_decimal(old), to_decimal(new)))
     except Inexact:
         raise FieldChanged(path, ", and the sum has too many digits") from None
+    if isinstance(now, str):
+        return f"{total:f}"
     if isfinite(total):
         return parse_number(str(total) if total.as_tuple().exponent else f"{total}.0")
     if total.is_finite():
