@@ -49,7 +49,7 @@ def test_item_without_an_id_is_skipped_if_its_other_fields_differ(user: User, st
         store.put(name, ranks((101, -1), (102, 51)))
     selection = "--where", "ranks/*/gold < 0", "--only", "ranks/*/gold"
     skipped = run_refused(user, "rollback", "--prefix", "board-", *selection)
-    assert "board-sorted: ranks/1 (" in skipped and "put its index in place of *" in skipped
+    assert "board-sorted: ranks/1 (" in skipped and "put its index in place of * in both --where" in skipped
     assert store.get("board-sorted") == ranks((102, 50), (101, -1))
     assert store.get("board-still") == ranks((101, 900), (102, 51))
     user.run("rollback", "board-renamed", "--where", "ranks/0/gold < 0", "--only", "ranks/0/gold")

@@ -79,5 +79,6 @@ async def check_confirmed(
         f"A restore makes them permanent, even if they were rolled back after the run. {advice}"
     )
     if not allows_unconfirmed:
-        raise Failure(f"nothing was restored: {message}. To restore the changes anyway, add --unconfirmed")
+        remedy = "If the changes were confirmed after the run, or to restore them anyway, add --unconfirmed"
+        raise Failure(f"nothing was restored: {message}. {remedy}")
     warn(message)
