@@ -57,8 +57,7 @@ class FrameKind(enum.IntEnum):
     TELL = 15  # reports the receiver's progress, and has no response
     FIND_PAGES = 17  # requests pages by digest for a repair, without a checkpoint
     FOUND_PAGES = 18
-    GET_HOLDINGS = 19  # pins the sender's pages without fetching a manifest; sent by release 0.3
-    HOLDINGS = 20
+    # Kinds 19 and 20, which pinned pages without fetching a manifest, are no longer used.
     GET_PAGES = 21
     PAGES = 22
     GET_REFS = 23  # requests chunks of undo records, with digests in place of whole pages
@@ -119,19 +118,6 @@ class GetManifest(msgspec.Struct, frozen=True, omit_defaults=True):
         return self.row_blocks > 0
 
 
-class GetHoldings(msgspec.Struct, frozen=True):
-    """Requests that the sender pin its pages. `index` and the digest `have` identify the receiver's manifest."""
-
-    index: int
-    have: bytes
-
-
-class Holdings(msgspec.Struct, frozen=True):
-    """The response to GetHoldings, with the log index of the state that the sender has pinned."""
-
-    index: int
-
-
 class ReceiverProgress(msgspec.Struct, frozen=True, omit_defaults=True):
     """The body of TELL: the receiver's progress, for the sender's list of transfers."""
 
@@ -151,15 +137,13 @@ class RefusedBody(msgspec.Struct, frozen=True):
     detail: str
 
 
-ControlBody = TransferHello | Welcome | GetManifest | GetHoldings | Holdings | RefusedBody | ReceiverProgress
+ControlBody = TransferHello | Welcome | GetManifest | RefusedBody | ReceiverProgress
 CONTROL_BODY_TYPES: Final[dict[FrameKind, type[ControlBody]]] = {
     FrameKind.HELLO: TransferHello,
     FrameKind.WELCOME: Welcome,
     FrameKind.GET_MANIFEST: GetManifest,
     FrameKind.REFUSED: RefusedBody,
     FrameKind.TELL: ReceiverProgress,
-    FrameKind.GET_HOLDINGS: GetHoldings,
-    FrameKind.HOLDINGS: Holdings,
 }
 _encode = msgspec.msgpack.Encoder().encode
 

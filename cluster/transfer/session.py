@@ -161,12 +161,6 @@ class ServingSession:
             receiver_has_manifest = request.have == checkpoint.manifest.digest
             self._send_manifest(header.request, checkpoint.manifest, unchanged=receiver_has_manifest)
 
-    def _handle_get_holdings(self, header: Header, request: frames.GetHoldings) -> None:
-        """Responds to a node of release 0.3, which fetches pages from several peers concurrently."""
-        checkpoint = self._pin(header.request, frames.GetManifest(request.index, request.have))
-        if checkpoint is not None:
-            self._connection.send(frames.encode_control(FrameKind.HOLDINGS, frames.Holdings(checkpoint.manifest.index)))
-
     def _pin(self, request_id: int, request: frames.GetManifest) -> PinnedCheckpoint | None:
         """Chooses and pins the checkpoint for this transfer. If there is none, sends a refusal and returns None."""
         hello = self._hello
@@ -353,7 +347,6 @@ _HANDLERS: Final[dict[FrameKind, Callable[[ServingSession, Header, Any], None]]]
     FrameKind.HELLO: ServingSession._handle_hello,
     FrameKind.HAVE_SPACES: ServingSession._handle_have_spaces,
     FrameKind.GET_MANIFEST: ServingSession._handle_get_manifest,
-    FrameKind.GET_HOLDINGS: ServingSession._handle_get_holdings,
     FrameKind.GET_LEAVES: ServingSession._send_leaves,
     FrameKind.GET_CHUNKS: ServingSession._send_chunks,
     FrameKind.GET_REFS: ServingSession._send_chunks,

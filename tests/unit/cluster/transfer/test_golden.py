@@ -9,9 +9,7 @@ from lastgood_server.chaos.sim.disk import SimDisk
 from lastgood_server.cluster.transfer import frames
 from lastgood_server.cluster.transfer.frames import (
     FrameKind,
-    GetHoldings,
     GetManifest,
-    Holdings,
     ReceiverProgress,
     RefusedBody,
     TransferHello,
@@ -64,8 +62,9 @@ def page_frames() -> bytes:
     refs = frames.encode_refs_body(len(raw), raw)
     return b"".join(
         (
-            frames.encode_control(FrameKind.GET_HOLDINGS, GetHoldings(70_000, bytes(range(16)))),
-            frames.encode_control(FrameKind.HOLDINGS, Holdings(69_990)),
+            # The frozen file begins with two kinds that are no longer used.
+            frames.encode_frame(19, 0, msgspec.msgpack.encode({"index": 70_000, "have": bytes(range(16))})),
+            frames.encode_frame(20, 0, msgspec.msgpack.encode({"index": 69_990})),
             frames.encode_frame(
                 FrameKind.GET_PAGES, 3, frames.encode_page_requests(8192, digests), frames.PageCodec.LZ4
             ),
