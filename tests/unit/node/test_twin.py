@@ -21,6 +21,7 @@ from lastgood_server.node.log.commands import (
 from lastgood_server.node.log.levels import LEVEL, TAIL_UNDO_RECORDS
 from lastgood_server.node.log.limits import StateLimits
 from lastgood_server.node.log.results import Refusal, RollbackDone, SnapshotsDone, SpaceDone, TxDone
+from lastgood_server.node.reads.long_reads import run_to_completion
 from lastgood_server.node.writes import small_writes as small
 from lastgood_server.node.writes import transact
 from tests.unit.node.references import check_references
@@ -132,7 +133,7 @@ class World:
         held = twin.history[lvc]
         read = self.rig.machine.read(name, 0, None, at_lvc=lvc)
         assert read.data == held.content() and read.size == held.size
-        dry = self.rig.machine.dry_run(RollbackOp(name, to_lvc=lvc))
+        dry = run_to_completion(self.rig.machine.rollback_reader.dry_run_in_slices(RollbackOp(name, to_lvc=lvc)))
         differing = [
             page
             for page in sorted(held.pages.keys() | twin.state.pages.keys())
@@ -225,7 +226,9 @@ class World:
                 for rig in (self.rig, self.other):
                     assert rig.bytes_of(name, snapshot=str(identity)) == state.content()
                     assert rig.root(twin.uid, identity) == naive_root(state)
-                diff = self.rig.machine.diff(name, str(identity), "live")
+                diff = run_to_completion(
+                    self.rig.machine.version_reader.diff_refs_in_slices(name, str(identity), "live")
+                )
                 pages = state.pages.keys() | twin.state.pages.keys()
                 counts = [
                     sum(

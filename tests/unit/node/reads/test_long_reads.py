@@ -24,6 +24,7 @@ from lastgood_server.node.log.results import Refusal
 from lastgood_server.node.machine import SPARE_BYTES
 from lastgood_server.node.pages.page_table import BATCH_LEAVES
 from lastgood_server.node.reads import changed_since
+from lastgood_server.node.reads.long_reads import run_to_completion
 from lastgood_server.node.reads.pinned import PinnedVersion
 from lastgood_server.node.rollback import small_records, undo_records
 from lastgood_server.node.state.registry import SNAPSHOT_INTERVAL
@@ -101,12 +102,12 @@ def test_space_purged_during_a_read_is_not_found(rig: Rig) -> None:
 def test_dry_run_and_diff_use_the_state_at_their_start(rig: Rig) -> None:
     chance = random.Random(10)
     to_lvc = RollbackOp("a", to_lvc=rig.machine.space("a").lvc - 100)
-    expected = rig.machine.dry_run(to_lvc), rig.machine.diff("a", "1", "live")
+    expected_preview = run_to_completion(rig.machine.rollback_reader.dry_run_in_slices(to_lvc))
     first, count = drive(rig, rig.machine.rollback_reader.dry_run_in_slices(to_lvc), lambda: write(rig, chance))
-    assert (first, count > 3) == (expected[0], True)
-    rig2 = rig.machine.diff("a", "1", "live")
+    assert (first, count > 3) == (expected_preview, True)
+    expected_diff = run_to_completion(rig.machine.version_reader.diff_refs_in_slices("a", "1", "live"))
     second, _ = drive(rig, rig.machine.version_reader.diff_refs_in_slices("a", "1", "live"), lambda: write(rig, chance))
-    assert second == rig2
+    assert second == expected_diff
 
 
 def test_versions_are_listed_newest_first() -> None:
@@ -330,7 +331,8 @@ def test_history_read_does_not_use_disk_space_reserved_for_writes(rig: Rig) -> N
     heap.ensure_free_slots(300)
     taken = heap.take(heap.free_slots)
     slots, rig.disk.capacity_bytes = heap.slots, rig.disk.used_bytes() + SPARE_BYTES
-    for found in (rig.machine.read("a", 0, 8, at_lvc=lvc), rig.machine.dry_run(RollbackOp("a", to_lvc=lvc))):
+    dry_run = rig.machine.rollback_reader.dry_run_in_slices(RollbackOp("a", to_lvc=lvc))
+    for found in (rig.machine.read("a", 0, 8, at_lvc=lvc), run_to_completion(dry_run)):
         assert isinstance(found, Refusal) and found.code == "storage_full"
     assert heap.slots == slots
     heap.release(taken)

@@ -8,6 +8,7 @@ from lastgood_server.node.log.levels import THIS_BUILD
 from lastgood_server.node.log.results import RollbackDone, TxDone
 from lastgood_server.node.machine import StateMachine
 from lastgood_server.node.pages.heap import HeapSet
+from lastgood_server.node.reads.long_reads import run_to_completion
 from lastgood_server.wal.disk import RealDisk
 from lastgood_server.wal.undo_log import UndoConfig, UndoLog
 from tests.unit.node.rig import HEAP_OPTIONS, Rig
@@ -27,7 +28,7 @@ def test_sparse_gibibyte_uses_few_pages_and_rolls_back():
     assert info.size == GIB - 92 and info.pages <= 2 * len(places)
     assert rig.heaps.get(PAGE).slots < 4 * len(places)
     rig.apply(TakeSnapshotsOp(["a"]), *[Tx("a", [(at, b"broken!!")]) for at in places[:150]])
-    assert rig.machine.diff("a", "1", "live").pages_changed >= 149
+    assert run_to_completion(rig.machine.version_reader.diff_refs_in_slices("a", "1", "live")).pages_changed >= 149
     done = rig.one(RollbackOp("a", snapshot="1"))
     assert isinstance(done, RollbackDone) and 149 <= done.pages_reverted <= 300
     for at in places:
