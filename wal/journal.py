@@ -38,8 +38,8 @@ from lastgood_server.wal.frame import (
     read_payload,
 )
 from lastgood_server.wal.group_sync import GroupSync, SegmentWrite, SyncBatch
-from lastgood_server.wal.journal_recovery import RecoveryReport, recover_journal
-from lastgood_server.wal.segments import SegmentDirectory
+from lastgood_server.wal.journal_recovery import recover_journal
+from lastgood_server.wal.segments import SegmentDirectory, TornTail
 
 ENTRY_FRAME_BYTES: Final = FRAME_HEADER_BYTES + U64_PAIR.size  # the size of an entry's frame without its command
 TERMS_KEPT: Final = 64  # terms remembered from compacted entries, to match the log of a follower that is far behind
@@ -95,7 +95,7 @@ class RaftJournal:
         self._recorded_commit_index = 0  # its record may not be durable yet
         self.lsn = 0  # the log sequence number of the newest record
         self.durable_lsn = 0
-        self.recovery_report = RecoveryReport(0, 0, 0, None)
+        self.torn_tail: TornTail | None = None  # what was discarded when the journal was opened
         self.segments: list[Segment] = []
         self.terms = RunLengthMap(TERMS_KEPT)
         self.entry_cache = RecentEntries(config.cache_bytes)

@@ -9,7 +9,6 @@ entries. A *reset* atomically replaces all entries after a snapshot transfer.
 
 import struct
 from collections.abc import Callable
-from dataclasses import dataclass
 from itertools import pairwise
 from typing import TYPE_CHECKING
 
@@ -23,24 +22,12 @@ if TYPE_CHECKING:
     from lastgood_server.wal.journal import RaftJournal
 
 
-@dataclass(frozen=True)
-class RecoveryReport:
-    """Counts what was read when the journal was opened. A torn tail, if there was one, has been discarded."""
-
-    segments: int
-    records: int
-    nbytes: int
-    torn_tail: TornTail | None
-
-
 class _RecordReplayer:
     """Applies records to the journal's memory. A reset is applied only once all its entries are read."""
 
     def __init__(self, journal: RaftJournal) -> None:
         self.journal = journal
         self.oldest_segment_id = 0
-        self.record_count = 0
-        self.nbytes = 0
         self._reset_frame: ScannedFrame | None = None
         self._reset_entries: list[ScannedFrame] = []
         self._reset_entries_missing = 0
@@ -81,8 +68,6 @@ class _RecordReplayer:
         journal.seq = header.first_seq - 1
 
     def apply(self, segment: Segment, frame: ScannedFrame) -> None:
-        self.record_count += 1
-        self.nbytes += FRAME_HEADER_BYTES + frame.header.payload_bytes
         try:
             self._apply(segment, frame)
         except (struct.error, ValueError) as error:
@@ -203,12 +188,11 @@ def replay(journal: RaftJournal, directory: SegmentDirectory, oldest_id: int = 0
     for file, _ in open_segments[: len(obsolete_ids)]:
         file.close()
 
-    torn_tail = None
     headers = [header for _, header in retained_segments]
     for position, (file, header) in enumerate(retained_segments):
         replayer.start_segment(file.path, header, is_first=position == 0)
         next_header = headers[position + 1] if position + 1 < len(headers) else None
-        torn_tail = _replay_segment(replayer, file, header, next_header)
+        journal.torn_tail = _replay_segment(replayer, file, header, next_header)
     if replayer.oldest_segment_id < headers[0].segment_id:
         raise Corrupt(directory.path(replayer.oldest_segment_id), 0, "a segment", "no file")
 
@@ -221,7 +205,6 @@ def replay(journal: RaftJournal, directory: SegmentDirectory, oldest_id: int = 0
         directory.drop(segment_id)
     journal.durable_seq = journal.seq
     journal._recorded_commit_index = journal.committed
-    journal.recovery_report = RecoveryReport(len(journal.segments), replayer.record_count, replayer.nbytes, torn_tail)
 
 
 def _oldest_needed_segment_id(directory: SegmentDirectory) -> int:

@@ -17,7 +17,6 @@ from lastgood_server.cluster.consensus.seams import Base
 from lastgood_server.wal.checks import FailStop, invariant
 from lastgood_server.wal.journal import RaftJournal
 
-NO_OP: Final = b"\x01"  # the engine's own entry at the start of a term
 SNAPSHOT: Final = b"\x04"  # the placeholder for the last entry of a snapshot; it is never applied or sent
 
 

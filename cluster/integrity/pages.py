@@ -83,7 +83,6 @@ def _describe_use(reference: PageReference) -> str:
 class RepairCounts:
     detected: int = 0
     repaired: int = 0
-    requests: int = 0
 
 
 class PageRepairer:
@@ -112,7 +111,6 @@ class PageRepairer:
         """
         self.counts = RepairCounts()
         self._machine = machine
-        self._heaps = heaps
         self._peers = peers
         self._fetch = fetch
         self._pool = pool
@@ -232,7 +230,6 @@ class PageRepairer:
         for peer in sorted(self._peers(), key=lambda peer: peer.id in self._unreachable_peers):
             if not missing_pages:
                 return
-            self.counts.requests += 1
             try:
                 fetch = partial(self._fetch, peer, heap.page_size, _build_request_rows(missing_pages))
                 contents = await in_thread(self._pool.submit, self._post, fetch)

@@ -17,6 +17,7 @@ from lastgood_server.node.snapshots.context import ApplyContext, EvictedSnapshot
 from lastgood_server.node.state.image import Removal, StoredRemoval
 from lastgood_server.node.state.registry import Registry
 from lastgood_server.node.state.space import TEMPORARY, SnapshotState, SpaceState
+from lastgood_server.node.tables.log_clock import format_wall_time
 
 REMOVED_LABELS_MAX: Final = 16  # The number of removed labels that a space remembers.
 REMOVED_NUMBERS_MAX: Final = 8  # The number of other removed snapshots that it remembers.
@@ -94,7 +95,7 @@ def explain_removal(space: SpaceState, ref: str, taken_ms: int = 0) -> str | Non
     if removal is None or not removal.cause or removal.at_ms < taken_ms:
         return None
     subject = f"snapshot {removal.snapshot}" + (" of that label" if ref.startswith("@") else "")
-    timestamp = _format_time(removal.at_ms)
+    timestamp = format_wall_time(removal.at_ms)
     if removal.cause == "deleted":
         return f"{subject} was deleted at {timestamp}"
     if removal.cause == "ttl":
@@ -106,17 +107,13 @@ def _explain_limit(space: SpaceState, cause: str) -> str:
     return CLUSTER_LIMIT_EXPLANATION if cause == CLUSTER_LIMIT else explain_eviction(space, cause)
 
 
-def _format_time(wall_ms: int) -> str:
-    return f"{datetime.fromtimestamp(wall_ms // 1000, UTC):%Y-%m-%dT%H:%M:%SZ}"
-
-
 def unknown_snapshot(space: SpaceState, ref: str) -> Refusal:
     """Returns the refusal for a missing snapshot ID or `@label`, with the time and cause of its removal if known."""
     detail = f"space {space.name!r} has no snapshot {ref!r}"
     if (explanation := explain_removal(space, ref)) is not None:
         detail += f": {explanation}"
     elif (removal := _find_removal(space, ref)) is not None:
-        timestamp = _format_time(removal.at_ms)
+        timestamp = format_wall_time(removal.at_ms)
         detail += f": snapshot {removal.snapshot} of that label was removed at {timestamp}; {explain_eviction(space)}"
     return Refusal("not_found", detail)
 

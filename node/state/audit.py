@@ -78,7 +78,6 @@ class Auditor:
         self._is_working = False
         self._space_digests = DigestTable()
         self._has_all_digests = False  # whether `_space_digests` is complete
-        self.skipped_count = 0  # number of skipped audits
 
     @property
     def is_backlogged(self) -> bool:

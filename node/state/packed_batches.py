@@ -143,7 +143,6 @@ class RecoverySummary:
         self.uids: list[int] = []
         self.names: list[str] = []  # in the order of `uids`
         self.uids_with_timers_or_deletions: list[int] = []
-        self.page_retaining_uids: list[int] = []  # uids of the spaces whose undo records retain pages
         self.snapshot_count = 0
         self.page_bytes = 0
         self._window_sizes: list[npt.NDArray[np.void]] = []
@@ -156,7 +155,6 @@ class RecoverySummary:
         self.uids += uids
         self.names += rows.names()
         self.uids_with_timers_or_deletions += fixed_fields["uid"][fixed_fields["has_timers_or_deletions"] != 0].tolist()
-        self.page_retaining_uids += fixed_fields["uid"][fixed_fields["retains"] != 0].tolist()
         self.snapshot_count += int(rows.column("snapshots").sum())
         self.page_bytes += int((rows.slot_counts << rows.column("page_shift")).sum())
         self._window_sizes.append(fixed_fields[list(WINDOW_SIZE_DTYPE.names or ())].astype(WINDOW_SIZE_DTYPE))

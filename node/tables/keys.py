@@ -98,11 +98,11 @@ class KvBook:
         # The stop is the first key from there on that lacks the prefix.
         return first, bisect_left(sorted_keys, True, first, key=lambda key: not key.startswith(prefix))
 
-    def below(self, prefix: str, start: str = "") -> Iterator[tuple[str, KvRow]]:
-        """Yields the rows with a prefix in key order, beginning at `start` and including tombstones."""
+    def below(self, prefix: str) -> Iterator[tuple[str, KvRow]]:
+        """Yields the rows with a prefix in key order, including tombstones."""
         rows = self.rows
         first, end = self.prefix_bounds(prefix)
-        return ((key, rows[key]) for key in self._sorted_keys[bisect_left(self._sorted_keys, start, first, end) : end])
+        return ((key, rows[key]) for key in self._sorted_keys[first:end])
 
     def existing_below(self, prefix: str, start: str = "") -> Iterator[tuple[str, KvRow]]:
         """Like `below`, but skips tombstones. During the iteration, keys may be deleted but not created."""

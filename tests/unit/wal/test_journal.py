@@ -33,7 +33,7 @@ def test_random_operations_match_model(seed, steps):
                 journal.close()
             journal = open_sim(disk)
             journal.set_committed(twin.committed)
-            assert journal.recovery_report.torn_tail is None
+            assert journal.torn_tail is None
         assert differences(twin, journal) is None
 
 

@@ -44,16 +44,13 @@ def test_last_record_torn_at_any_byte_is_discarded():
         copy_file(disk, FIRST_SEGMENT_PATH, torn_disk, raw[:stop].ljust(len(raw), b"\0"))
         reopened = RaftJournal.open(torn_disk, "/j", SMALL)
         assert (reopened.first_index, reopened.last_index) == (1, 4)
-        assert (reopened.recovery_report.torn_tail is None) == (stop == last_offset)
+        assert (reopened.torn_tail is None) == (stop == last_offset)
         if stop > last_offset:
-            assert (reopened.recovery_report.torn_tail.path, reopened.recovery_report.torn_tail.offset) == (
-                FIRST_SEGMENT_PATH,
-                last_offset,
-            )
+            assert (reopened.torn_tail.path, reopened.torn_tail.offset) == (FIRST_SEGMENT_PATH, last_offset)
         reopened.append(b"new", 5, 2)
         reopened.close()
         reopened = RaftJournal.open(torn_disk, "/j", SMALL)
-        assert reopened.recovery_report.torn_tail is None
+        assert reopened.torn_tail is None
         assert reopened.entries(4, 9) == [(b"004" * 10, 4, 1), (b"new", 5, 2)]
 
 
@@ -102,7 +99,7 @@ def test_later_frames_of_torn_write_are_never_replayed():
     journal.sync_now()
     disk.open(FIRST_SEGMENT_PATH).pwrite(bytes(16), start)
     reopened = RaftJournal.open(disk, "/j", SMALL)
-    assert reopened.last_index == 3 and reopened.recovery_report.torn_tail is not None
+    assert reopened.last_index == 3 and reopened.torn_tail is not None
     reopened.append(b"new" * 10, 4, 2)
     reopened.sync_now()
     reopened = RaftJournal.open(disk, "/j", SMALL)
@@ -190,7 +187,7 @@ def test_frames_of_a_recycled_segment_are_not_replayed():
     journal.sync_now()
     assert journal.segments[-1].segment_id > 8
     reopened = RaftJournal.open(disk, "/j", SMALL)
-    assert reopened.recovery_report.torn_tail is None
+    assert reopened.torn_tail is None
     assert reopened.last_index == 199
     assert reopened.entries(1, 999) == journal.entries(1, 999)
 
@@ -259,7 +256,7 @@ def test_incomplete_reset_is_discarded():
     journal.sync_now()
     disk.open(FIRST_SEGMENT_PATH).pwrite(bytes(10), journal.segments[0].offsets[1])
     reopened = RaftJournal.open(disk, "/j", SMALL)
-    assert (reopened.first_index, reopened.last_index, reopened.recovery_report.torn_tail.offset) == (1, 5, start)
+    assert (reopened.first_index, reopened.last_index, reopened.torn_tail.offset) == (1, 5, start)
     reopened.append(b"z", 6, 1)
     reopened.sync_now()
     assert RaftJournal.open(disk, "/j", SMALL).last_index == 6
