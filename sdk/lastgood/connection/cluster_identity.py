@@ -40,11 +40,9 @@ class ClusterIdentityCheck:
             node_identity = sent_identity
         is_handshake = response.status == 101
         is_misdirected = response.status == 421
-        # Nodes of older releases report no identity, and a recovered cluster has no such nodes.
-        predates_recovery = is_handshake and not node_identity and _was_recovered(sent_identity)
         # A concurrent request may have reached a different cluster in the meantime.
         is_superseded = self.identity not in (sent_identity, node_identity)
-        if is_misdirected or predates_recovery or is_superseded:
+        if is_misdirected or is_superseded:
             response.close()
             raise OtherCluster(
                 f"it belongs to cluster {_describe(node_identity)}, "
@@ -56,17 +54,12 @@ class ClusterIdentityCheck:
         return response
 
 
-_RECOVERY_COUNT_FIELD: Final = 1
 _ORIGINAL_ID_FIELD: Final = 2
 
 
 def _split_identity(identity: str) -> list[str]:
     """Returns the cluster's unique ID, recovery count, original ID and name, or four empty strings."""
     return identity.split(" ", 3) if " " in identity else ["", "", "", ""]
-
-
-def _was_recovered(identity: str) -> bool:
-    return _split_identity(identity)[_RECOVERY_COUNT_FIELD] > "0"  # false for "0" and for an unknown count ("")
 
 
 def original_cluster_id(identity: str) -> str:

@@ -127,8 +127,6 @@ def ambiguous_label_refusal(label: str, prefixes: Sequence[str]) -> str | None:
 
 def check_label(preview: SpacesRolledBack, *, shared_snapshot: bool) -> None:
     """Raises Conflict if a dry run shows that its label has several meanings."""
-    if refusal := ambiguous_label_refusal(preview.to or "", preview.prefixes or ()):  # from a node of 0.12.0
-        raise Conflict(refusal)
     if preview.relabelled and not shared_snapshot:
         raise Conflict(
             f"{preview.to} is the snapshot that was taken of all these spaces together at {preview.taken}, but there "

@@ -52,11 +52,10 @@ async def test_client_moves_to_the_successor_and_never_returns(start: Start) -> 
     assert old.cluster.spaces["room"].content == b"good"
 
 
-@pytest.mark.parametrize(("first", "later"), [(OLD, FOREIGN), (NEW, SILENT), (NEW, OLD)])
+@pytest.mark.parametrize(("first", "later"), [(OLD, FOREIGN), (NEW, OLD)])
 async def test_client_rejects_unrelated_and_superseded_clusters(
     start: Start, first: list[str], later: list[str]
 ) -> None:
-    """Nor to a node of an older release, once the cluster was recovered."""
     node, other = await start(first), await start(later)
     async with lastgood.connect(node.url, timing=QUICK) as store:
         room = await store.space("room")
