@@ -185,11 +185,6 @@ class SnapshotPins:
         """Returns the table of a pinned snapshot."""
         return self._tables[number]
 
-    @property
-    def orphan_count(self) -> int:
-        """The number of frames that are allocated only because they are pinned."""
-        return int(np.count_nonzero(self._is_orphan))
-
     def add(self, number: int, table: FrameTable) -> None:
         """Adds a pin to snapshot `number`. The caller must not modify its `table` afterwards."""
         self._pins_by_snapshot[number] = self._pins_by_snapshot.get(number, 0) + 1

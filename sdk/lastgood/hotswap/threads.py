@@ -6,7 +6,6 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, contextmanager, suppress
-from types import TracebackType
 from typing import Any
 
 from lastgood.hotswap.base import BaseHost, RolledBack
@@ -127,9 +126,7 @@ class ThreadHost(BaseHost[Guard]):
         _run_blocking(self._start_state_sync())
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *exc_info: object) -> None:
         self.close()
 
     def tick(self, *args: Any) -> Any:

@@ -254,7 +254,7 @@ async def test_commit_in_flight_is_unaffected_by_local_changes(room: Room) -> No
     space.tx = watched
     await arena.commit()
     assert b"".join(sent) == b"2" * (PAGES * PAGE)
-    assert arena._pins.orphan_count == 0 and len(arena._pins) == 0
+    assert not arena._pins._is_orphan.any() and len(arena._pins) == 0
 
 
 @pytest.mark.parametrize("wait", [True, False])
