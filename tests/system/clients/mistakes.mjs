@@ -128,6 +128,18 @@ const scenarios = {
     await report(() => room.save(game));
   },
 
+  // From the save onward, these are also the calls of one task that loads again, and saves a copy and then the original.
+  async 'load-during-autosave'() {
+    const room = await client.room(name);
+    const game = await room.load();
+    await room.save(game);
+    const request = await room.load();
+    earn(game);
+    await room.save({ ...game });
+    earn(request);
+    await report(() => room.save(request));
+  },
+
   async 'other-handle'() {
     const [first, second, unrelated] = await Promise.all([name, name, `${name}-other`].map((each) => client.room(each)));
     const state = await first.load();
