@@ -11,6 +11,7 @@ import (
 	"os"
 	"runtime"
 	"strings"
+	"testing"
 
 	"driver/lastgood"
 )
@@ -285,6 +286,12 @@ var scenarios = map[string]func(){
 		_, err := room.Load(ctx, &game{})
 		expect("the type of the error", fmt.Sprintf("%T", err), "*json.UnmarshalTypeError")
 
+		room, _ = open(`{"new":1,"Gold":5}`)
+		_, err = room.Load(ctx, &struct {
+			Gold int `json:",string"`
+		}{})
+		expect("the acceptance of an unquoted number", err == nil, false)
+
 		room, stored = open(`{"new":1,"Names":{"a":true}}`)
 		initialized := struct{ Names registry }{registry{}}
 		_, err = room.Load(ctx, &initialized)
@@ -320,6 +327,29 @@ var scenarios = map[string]func(){
 		(*reloaded)[0].Gold = 5
 		must(room.Save(ctx, reloaded))
 		expect("the state", stored.state(), strings.Replace(text, "1", "5", 1))
+	},
+	"cost-of-top-level-field": func() {
+		type world struct{ Items []game }
+		countAllocations := func(undeclared string) (counts [3]float64) {
+			text := `{"Items":[` + strings.Repeat(`{"Gold":1,"Name":"ann"},`, 1000) + `{"Gold":1}]` + undeclared + `}`
+			room, stored := open(text)
+			w := load[world](room)
+			for i, call := range []func() error{
+				func() error { return room.Save(ctx, w) },
+				func() error { return room.Save(ctx, load[world](room)) },
+				func() error { return room.Change(ctx, w, func() error { return nil }) },
+			} {
+				counts[i] = testing.AllocsPerRun(3, func() { must(call()) })
+			}
+			expect("the state", stored.state(), text)
+			return counts
+		}
+		plainCounts := countAllocations("")
+		for i, count := range countAllocations(`,"new":1`) {
+			if count > 3*plainCounts[i] {
+				fmt.Println("call", i, "allocates", count, "times instead of", plainCounts[i])
+			}
+		}
 	},
 	"discarded-loads": func() {
 		text := `{"new":1,"Items":[` + strings.Repeat(`{"Gold":1,"Name":"a name of about thirty letters"},`, 400) + `{}]}`

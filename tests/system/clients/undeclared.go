@@ -107,6 +107,9 @@ type player struct {
 func examples() {
 	rest := `"Hidden":76561198000000001,"seen":"2026-01-01T00:00:00Z","extra":{"a":[{}]},"hand":{"x":1}},{}]`
 	expect(`[{"GOLD":5,`+rest, `[{`+rest, func(a, _ *player) { a.Gold = 0 })
+	pay := func(a, b *player) { a.Gold--; b.Gold++ }
+	expect(`[{"gold":1,"x":1},{"y":2,"z":3}]`, `[{"x":1},{"gold":1,"y":2,"z":3}]`, pay)
+	expect(`[{"gold":1,"x":1},{"hand":{"y":2}}]`, `[{"x":1},{"gold":1,"hand":{"y":2}}]`, pay)
 	hand := `[{"hand":{"n":1,"x":1}},{}]`
 	expect(hand, `[{},{"extra":{"n":2,"x":1}}]`, func(a, b *player) { a.Hand.N++; a.Hand, b.Extra = nil, a.Hand })
 	expect(hand, `[{},{}]`, func(a, _ *player) { a.Hand = nil })
@@ -275,6 +278,8 @@ func saves() {
 	expectSaves(stored, `{"gold":3,"gems":12.345678901234567891,"bag":[{"id":2,"rune":"b"},{"id":1,"rune":"a"}]}`, 0,
 		earn, swap, earn)
 	expectSaves(stored, `{"gems":12.345678901234567891}`, 0, func(*player) any { return &player{} })
+	expectSaves(`{"x":1,"GOLD":1,"y":[2]}`, `{"x":1,"y":[2]}`, 0, earn, earn, func(*player) any { return player{} })
+	expectSaves(`{"x":1}`, `null`, 0, func(*player) any { return (*player)(nil) })
 	expectSaves(stored, `{"gold":1}`, 0, func(p *player) any { return p.wallet })
 	expectSaves(stored, `{"gold":1,"gems":12.345678901234567891,"bag":[{"id":1,"rune":"a"},{"id":2}]}`, 0,
 		func(p *player) any { p.Bag = p.Bag[:1]; return p },

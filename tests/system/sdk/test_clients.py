@@ -885,11 +885,18 @@ def test_go_recognizes_a_value_by_its_goroutine(scenario_command):
         "single-decoding",
         "private-copy",
         "displaced-state",
+        "cost-of-top-level-field",
         "discarded-loads",
     ],
 )
 def test_go_handle_stays_correct_and_small_however_it_is_shared(built, scenario):
     assert run_scenario([*built(GO, "handles"), scenario]) == ([], 0)
+
+
+@pytest.mark.slow
+@scenarios_of(JAVASCRIPT)
+def test_autosave_of_a_copy_does_not_count_for_the_load_of_another_task(scenario_command):
+    assert run_scenario(scenario_command("load-during-autosave")) == (["conflict"], 0)
 
 
 @pytest.mark.slow
