@@ -7,19 +7,20 @@ that object alone: one of its members is in use if it has more references than t
 import gc
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
-from sys import getrefcount
+from sys import getrefcount, maxsize
 from types import ModuleType
+from typing import Any
 
 type _Members = dict[int, object]  # by the object's ID
 
 
-def is_only_held_by(table: Mapping[int, object], key: int, *, members_max: int) -> bool:
+def is_only_held_by(table: Mapping[int, object], key: int, *, references_max: int) -> bool:
     """Returns whether the object with the ID `key` is reachable only through the entries of `table`.
 
-    `table` has the entry of each object under its ID. The search ends after `members_max` objects, and a reference
-    from any other one counts as a use.
+    `table` has the entry of each object under its ID. The search follows about `references_max` references, and any
+    other one counts as a use.
     """
-    members = _reachable_from([table.get(key)], _is_data, members_max)
+    members = _reachable_from([table.get(key)], _is_data, references_max)
     entries = {id(entry): entry for entry in map(table.get, members.keys() & table.keys())}
     members |= entries
     internal_counts = Counter(map(id, filter(gc.is_tracked, gc.get_referents(*members.values()))))
@@ -31,18 +32,18 @@ def is_only_held_by(table: Mapping[int, object], key: int, *, members_max: int) 
     if key not in members or is_used(key):
         return False
     used_members = [members[member_id] for member_id in filter(is_used, members)]
-    return key not in _reachable_from(used_members, lambda member: id(member) in members, len(members))
+    return key not in _reachable_from(used_members, lambda member: id(member) in members, maxsize)
 
 
-def _reachable_from(roots: Iterable[object], includes: Callable[[object], bool], members_max: int) -> _Members:
+def _reachable_from(roots: Iterable[object], includes: Callable[[object], bool], references_max: int) -> _Members:
     """Returns the containers that `roots` lead to, nearest first."""
     members: _Members = {}
-    while len(members) < members_max:
-        level = {id(new): new for new in filter(gc.is_tracked, roots) if id(new) not in members and includes(new)}
-        if not level:
-            break
-        members |= level
-        roots = gc.get_referents(*level.values())
+    referents: list[Any] = [*roots]
+    for new in filter(gc.is_tracked, referents):  # the list grows meanwhile
+        length = len(new) if type(new) in (dict, list, set, tuple) else 0
+        if id(new) not in members and len(referents) + length <= references_max and includes(new):
+            members[id(new)] = new
+            referents += gc.get_referents(new)
     return members
 
 
