@@ -17,7 +17,8 @@ class CompactOrigins:
     """A list of origins in columns. Objects of one class usually share all that is not in the stored data."""
 
     def __init__(self, origins: list[Origin], stored_data: Any) -> None:
-        indexes_by_id = {id(container): index for index, container in enumerate(_containers_within(stored_data))}
+        containers = _containers_within(stored_data, len(origins))
+        indexes_by_id = {id(container): index for index, container in enumerate(containers)}
         self._instances = [origin.instance for origin in origins]
         self._paths = [origin.path for origin in origins]
         self._container_indexes = array("i", [indexes_by_id.get(id(origin.stored), -1) for origin in origins])
@@ -40,7 +41,7 @@ class CompactOrigins:
 
     def expand(self, stored_data: Any) -> Iterator[Origin]:
         """`stored_data` is decoded from the same bytes as before."""
-        containers = _containers_within(stored_data)
+        containers = _containers_within(stored_data, len(self._instances))
         rows = zip(self._instances, self._paths, self._container_indexes, self._templates, strict=True)
         for instance, path, index, template in rows:
             stored = template.stored if index < 0 else containers[index]
@@ -51,7 +52,9 @@ class CompactOrigins:
             )  # fmt: skip
 
 
-def _containers_within(stored_data: Any) -> list[Any]:
+def _containers_within(stored_data: Any, origin_count: int) -> list[Any]:
+    if origin_count <= 1:  # usually that of the state itself; any other keeps its stored data in its template
+        return [stored_data]
     containers: list[Any] = [[stored_data]]
     for container in containers:  # the list grows meanwhile
         items = container.values() if type(container) is dict else container

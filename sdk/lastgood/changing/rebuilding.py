@@ -41,6 +41,7 @@ class Rebuilder:
     awaits_migration: bool  # the state is older than the codec, and keeps its shape for a migration
     encoded_bytes: EncodedBytes | None  # None if all bytes are stored as bytes
     validated_copies: dict[int, Any]  # by a model's ID, the copy that has the changes of its validators
+    is_shallow: bool  # whether the encoder can take the values of the top-level fields as they are
     rebuilt_values: list[tuple[Path, Any]] = dataclasses.field(default_factory=list)
     """All objects and containers of the changed state."""
     differs_from_class: bool = False  # set once an undeclared field has been added, or a declared one omitted
@@ -51,7 +52,7 @@ class Rebuilder:
         cls: Any = type(value)
         if cls is bytes and self.encoded_bytes is not None:
             return self.encoded_bytes.to_stored(value, path)
-        if cls in SCALAR_TYPES:
+        if cls in SCALAR_TYPES or (self.is_shallow and len(path) > 1):
             return value
         if isinstance(value, dict):
             return self._rebuild_object(value, value, path)
