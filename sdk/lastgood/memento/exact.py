@@ -68,18 +68,12 @@ def is_printed_float(number: float) -> bool:
     return any(value == Decimal(f"{float(number):.{count}g}") for count in digit_counts)
 
 
-def has_long_numbers(json: bytes | memoryview, *, ignores_printed_floats: bool = False) -> bool:
-    """Returns whether a float would round a number of the JSON text that has a fraction or an exponent.
-
-    Only floats printed with `%.17g` can be ignored. More digits are more likely to be those of a decimal.
-    """
+def has_long_numbers(json: bytes | memoryview) -> bool:
+    """Returns whether a float would round a number of the JSON text that has a fraction or an exponent."""
     texts: list[str] = []
     msgspec.json.Decoder(float_hook=texts.append).decode(json)
     shortest_texts = encode([*map(float, texts)]).decode()[1:-1].split(",")
-    other_texts = set(texts).difference(shortest_texts)
-    if ignores_printed_floats:
-        other_texts -= {f"{float(text):.17g}" for text in other_texts}
-    return any(map(exceeds_float_precision, map(parse_number, other_texts)))
+    return any(map(exceeds_float_precision, map(parse_number, set(texts).difference(shortest_texts))))
 
 
 def to_decimal(number: float) -> Decimal:
