@@ -79,6 +79,6 @@ async def check_confirmed(
         f"A restore makes them permanent, even if they were rolled back after the run. {advice}"
     )
     if not allows_unconfirmed:
-        remedy = "If the changes were confirmed after the run, or to restore them anyway, add --unconfirmed"
+        remedy = "If `lastgood update list` shows a later confirmation, or to restore them anyway, add --unconfirmed"
         raise Failure(f"nothing was restored: {message}. {remedy}")
     warn(message)
