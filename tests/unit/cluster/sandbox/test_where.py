@@ -135,6 +135,8 @@ def test_stored_decimals_and_times_are_compared_by_value(
         ("45.00", 'a > "5"', True, None),
         ("5.0", 'a < "5.00"', False, None),
         ("-5", 'a < "-3"', True, None),
+        ("+33123456789", 'a >= "+49"', False, None),
+        ("12345e78", 'a < "80000000"', True, None),
         ("20261231", 'a < "202701"', True, None),
         ("4.50", 'a < "5.00"', True, True),
         ("7.00", 'a < "5.00"', False, False),
