@@ -21,6 +21,7 @@ from lastgood_server.node.rollback.catch_up import find_metadata, resolved
 from lastgood_server.node.rollback.resolve import (
     PER_SPACE_TARGETS_MAX,
     BulkTarget,
+    PerSpaceTarget,
     ResolvedMoment,
     refuse_unknown_moment,
     resolve,
@@ -55,6 +56,8 @@ class PastSpaces:
 
     def resolve_label_in_slices(self) -> Iterator[ListingMoment | Refusal | None]:
         target = yield from resolve(self._reader.registry, self._label, self._prefix)
+        if isinstance(target, PerSpaceTarget) and target.update and not target.update.overlaps_prefix(self._prefix):
+            target = yield from refuse_unknown_moment(self._reader.registry, self._label, self._prefix)
         if isinstance(target, Refusal):
             yield target
         elif self._label.startswith(UPDATE_TARGET_PREFIX):
