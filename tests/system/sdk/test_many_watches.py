@@ -207,3 +207,13 @@ async def test_all_watches_follow_a_new_connection_to_a_sole_endpoint(tmp_path) 
             await room.save(1)
             assert await asyncio.wait_for(asyncio.gather(*watches), HANG_S) == [1] * len(watches)
             assert overflow_stream._link is not old_link
+
+
+async def test_closing_a_client_is_not_logged_as_an_outage_of_its_watch(running, caplog):
+    async with connect(running.endpoints) as store:
+        versions = store.watch(prefix="closed-")
+        next_version = asyncio.ensure_future(anext(versions))
+        await wait_for_polls(store, 1)
+    with pytest.raises(RuntimeError, match="closed"):
+        await next_version
+    assert [record for record in caplog.records if record.name == "lastgood.watch"] == []
