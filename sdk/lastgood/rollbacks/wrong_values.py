@@ -5,8 +5,8 @@ from typing import Final
 from lastgood.answers import SpacesRolledBack
 
 REASON_MOVED_ITEM: Final = (
-    "no id, and the item at that position may have been another one; if it was not, put its index in place of * "
-    "in both --where (where) and --only (only)"
+    "no id, and the item at that position may have been another one; use `lastgood repair`, or if `lastgood log` shows "
+    "that it was not, roll back only this space, and put its index in place of * in both --where and --only"
 )
 REASON_OTHER_MIGRATIONS: Final = (
     "migrations_applied has changed since, so the old values may not fit; convert them with `lastgood repair`, or "

@@ -67,7 +67,7 @@ def test_backup_from_an_unconfirmed_update_needs_an_option(form, user):
     selection = ["--all"] if form == "all" else [name]
 
     refusal = user.run(*restore, *selection, code=1)
-    assert "'v2'" in refusal and name not in user.names()
+    assert "'v2'" in refusal and f") in {name}. " in " ".join(refusal.split()) and name not in user.names()
     assert "unconfirmed changes" in " ".join(user.run(*restore, *selection, "--drill").split())
     if form == "all":
         user.run(*restore, "--all", *advice(refusal, r"use (--at \S+)\. To"))

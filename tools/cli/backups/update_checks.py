@@ -5,6 +5,7 @@ from typing import NamedTuple
 
 import lastgood
 from lastgood.connection.calls import none_if_not_found
+from lastgood_server.cluster.sandbox.tasks import abbreviated_list
 from lastgood_server.tools.backups import open_updates
 from lastgood_server.tools.backups.documents import OpenUpdate, Run, rfc3339, time_of_id
 from lastgood_server.tools.backups.repository import Repository
@@ -69,16 +70,21 @@ async def check_confirmed(
     if confirmed_run is None:
         advice = "The repository has no such backup without an unconfirmed update"
     elif space is None:
-        advice = f"For the newest run without one, use --at {rfc3339(time_of_id(confirmed_run.id))}"
+        advice = f"To return all spaces to the newest run without one, use --at {rfc3339(time_of_id(confirmed_run.id))}"
     elif (backup_id := confirmed_run.spaces[space].backup) != run.spaces[space].backup:
         advice = f"For the newest backup without one, specify {shell_quote(f'{space}@{backup_id}')}"
     else:
         return  # The space had the same content outside the update.
+    names = sorted(name for name in targets.names if any(update.covers_any([name]) for update in updates))
+    scope = f" in {abbreviated_list(names)}" if names else ""
+    described_updates = " and ".join(map(open_updates.describe, updates))
     message = (
-        f"run {run.id} contains the unconfirmed changes of {' and '.join(map(open_updates.describe, updates))}. "
+        f"run {run.id} contains the unconfirmed changes of {described_updates}{scope}. "
         f"A restore makes them permanent, even if they were rolled back after the run. {advice}"
     )
     if not allows_unconfirmed:
-        remedy = "If `lastgood update list` shows a later confirmation, or to restore them anyway, add --unconfirmed"
-        raise Failure(f"nothing was restored: {message}. {remedy}")
+        raise Failure(
+            f"nothing was restored: {message}. To keep the newer data instead, add --unconfirmed; if the update was "
+            "not confirmed later, you can then restore only its spaces from an earlier run"
+        )
     warn(message)
