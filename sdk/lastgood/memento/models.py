@@ -173,6 +173,13 @@ def has_validators(cls: Any) -> bool:
     )
 
 
+def may_convert_fields(cls: Any) -> bool:
+    """Returns whether a validator of a model receives the stored fields, including undeclared ones."""
+    decorators = cls.__pydantic_decorators__
+    validators = (*decorators.model_validators.values(), *decorators.root_validators.values())
+    return any(validator.info.mode != "after" for validator in validators)
+
+
 @lru_cache(maxsize=256)
 def class_node(cls: Any) -> inspect.Type | None:
     """Describes a model, or a dataclass or TypedDict within one. Returns None for any other class."""
