@@ -40,6 +40,7 @@ class Creation(DatabaseCreation):
 
     _get_test_db_name = BaseDatabaseCreation._get_test_db_name
     test_db_signature = BaseDatabaseCreation.test_db_signature
+    setup_worker_connection = BaseDatabaseCreation.setup_worker_connection
 
     @staticmethod
     def is_in_memory_db(database_name: Any) -> bool:

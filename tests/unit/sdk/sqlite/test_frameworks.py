@@ -115,6 +115,33 @@ def test_forked_django_worker_reconnects(url: str) -> None:
     subprocess.run([sys.executable, "-c", DJANGO, url], check=True, timeout=60)
 
 
+PARALLEL_TESTS = """
+from django.contrib.auth.models import Group
+from django.db import connection
+from django.test import TransactionTestCase
+class First(TransactionTestCase):
+    def test_worker_uses_a_clone(self):
+        Group.objects.create(name="players")
+        self.assertEqual(Group.objects.count(), 1)
+        self.assertIn(connection.connection.space.name, ("test_shop_1.db", "test_shop_2.db"))
+class Second(First):
+    pass
+"""
+
+
+@pytest.mark.slow
+def test_django_runs_tests_in_parallel(url: str, tmp_path: Path) -> None:
+    pytest.importorskip("django")
+    databases = {"default": {"ENGINE": "lastgood.sqlite.django", "HOST": url, "NAME": "shop.db"}}
+    apps = ["django.contrib.auth", "django.contrib.contenttypes"]
+    (tmp_path / "settings.py").write_text(f"DATABASES = {databases}\nINSTALLED_APPS = {apps}\n")
+    (tmp_path / "test_shop.py").write_text(PARALLEL_TESTS)
+    command = [sys.executable, "-m", "django", "test", "--settings=settings", "--parallel=2"]
+    result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=60, check=False)
+    assert result.returncode == 0, result.stderr
+    assert "Ran 2 tests" in result.stderr
+
+
 MIGRATIONS = {
     "0001_items": "[m.RunSQL('create table items(price)'), m.RunSQL('insert into items values (3)')]",
     "0002_undone": "[m.RunPython(back)]",
