@@ -145,7 +145,7 @@ export class Outdated extends Error {
 /** The calling task was started in the block of a guard that has failed, so it can never write to that room again. */
 export class UpdateRolledBack extends Error {}
 
-/** The write may or may not have been applied. Retry a `save` with the same state, or load the room to find out. */
+/** The write may or may not have been applied. Retry a `save` with the same state, or load the room and continue with the loaded state. */
 export class UnknownOutcome extends Error {}
 
 /** A decimal with more digits than a `number` can hold. Saving preserves all of them; arithmetic rounds. */
