@@ -215,6 +215,18 @@ const scenarios = {
     await printGold();
   },
 
+  async 'mock-agent'() {
+    await client.get(name); // the first request installs the global dispatcher
+    const dispatcher = globalThis[Symbol.for('undici.globalDispatcher.2')];
+    const dispatch = dispatcher.dispatch.bind(dispatcher);
+    dispatcher.isMockActive = true; // as in undici's MockAgent, to which `fetch` passes the body as text
+    dispatcher.dispatch = (options, handler) => {
+      console.log(String(options.body));
+      return dispatch(options, handler);
+    };
+    await client.put(name, { gold: 20 });
+  },
+
   async collections() {
     const room = await client.room(name);
     const printPath = (error) => console.log(error.name, error.message.split(' would be saved')[0]);

@@ -945,6 +945,12 @@ def test_task_of_a_failed_guard_never_writes_again_and_warns_once(scenario_comma
 
 @pytest.mark.slow
 @scenarios_of(JAVASCRIPT)
+def test_mock_agent_receives_the_request_body_as_text(scenario_command):
+    assert run_scenario(scenario_command("mock-agent")) == (['{"gold":20}'], 0)
+
+
+@pytest.mark.slow
+@scenarios_of(JAVASCRIPT)
 def test_map_or_set_with_entries_is_refused(scenario_command):
     lines, _ = run_scenario(scenario_command("collections"))
     assert lines == [
