@@ -4,6 +4,7 @@ import asyncio
 import base64
 import http.client
 import json
+import re
 from collections.abc import Callable
 from typing import Any
 from urllib.parse import urlsplit
@@ -125,6 +126,18 @@ class Client:
         reply = self.ask(method, target, document, **rest)
         assert reply.status < 300, reply
         return reply.body
+
+    def all_pages(self, target: str) -> list[Any]:
+        """Follows the links of a listing. A slow node ends a page early, so even a short listing can have several."""
+        pages = []
+        while target:
+            reply = self.ask("GET", target)
+            assert reply.status == 200, reply
+            pages.append(reply.body)
+            link = re.fullmatch(r'<(.+)>; rel="next"', reply.headers.get("link", ""))
+            assert (link is None) == (reply.body["next"] is None)
+            target = link[1] if link else ""
+        return pages
 
     def catch_up(self, space: str) -> None:
         """Returns when every node has applied what was acknowledged."""

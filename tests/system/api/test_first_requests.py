@@ -1,7 +1,6 @@
 """The requests that a new user of the HTTP API makes: the examples, paging, and undoing a rollback."""
 
 import json
-import re
 from urllib.parse import quote
 
 import pytest
@@ -12,18 +11,6 @@ from lastgood_server.cluster.api.openapi import openapi_json
 pytestmark = pytest.mark.cluster
 
 
-def all_pages(api, target: str) -> list:
-    pages = []
-    while target:
-        reply = api.ask("GET", target)
-        assert reply.status == 200, reply
-        pages.append(reply.body)
-        link = re.fullmatch(r'<(.+)>; rel="next"', reply.headers.get("link", ""))
-        assert (link is None) == (reply.body["next"] is None)
-        target = link and link[1]
-    return pages
-
-
 def test_links_lead_through_states_snapshots_and_the_log_of_a_field(api, room):
     names = [f"{room}:{number}" for number in range(3)]
     for gold, name in enumerate(names):
@@ -31,15 +18,15 @@ def test_links_lead_through_states_snapshots_and_the_log_of_a_field(api, room):
     api.good("POST", "/v1/snapshots", {"prefix": f"{room}:", "label": "good"})
     condition = quote('note = "a&b +c"')
     for query in (f"where={condition}", "at=good"):
-        pages = all_pages(api, f"/v1/states?prefix={room}:&limit=1&{query}")
+        pages = api.all_pages(f"/v1/states?prefix={room}:&limit=1&{query}")
         assert [row["space"] for page in pages for row in page["states"]] == names
-    pages = all_pages(api, f"/v1/snapshots?prefix={room}:&limit=2")
+    pages = api.all_pages(f"/v1/snapshots?prefix={room}:&limit=2")
     assert [row["space"] for page in pages for row in page["snapshots"]] == names
 
     for gold in range(4):  # the player moves in the list, so the link must keep the anchor
         players = [{"id": "ann", "gold": gold}, {"id": "bob", "gold": 9}]
         api.good("PUT", f"/v1/spaces/{room}.log/state?create=true", players if gold % 2 else players[::-1])
-    pages = all_pages(api, f"/v1/spaces/{room}.log/state/log?path=0/gold&limit=1")
+    pages = api.all_pages(f"/v1/spaces/{room}.log/state/log?path=0/gold&limit=1")
     assert [row["value"] for page in pages for row in page["values"] if "value" in row] == [3, 2, 1, 0]
 
 

@@ -202,7 +202,7 @@ def test_client_saves_each_state_once_and_no_bad_one_after_a_rollback(whole, med
 
         api.good("POST", f"{base}/rollback", {"to": "lvc:2"})
         assert do("watch earn earn load earn") == ["14", "rolled back", "rolled back", "2", "3"]
-    values = [one["value"] for one in api.good("GET", f"{base}/state/log?path=/gold")["values"]]
+    values = [row["value"] for page in api.all_pages(f"{base}/state/log?path=/gold") for row in page["values"]]
     assert values[::-1] == [1, 2, 10, 11, 12, 11, 12, 11, 12, 13, 14, 15, 20, 2, 3]
     assert not proxied or f"GET {base}/state 200 W/" in (tmp_path / "log").read_text()
 
