@@ -36,6 +36,8 @@ def test_status_comes_from_an_endpoint_that_knows_a_leader(proxied_cluster, tmp_
     else:
         fabric.isolate("n1")
     wait_until_only_n1_lacks_a_leader(cluster)
+    # The leader reports n1 as down once it misses acknowledgements, but gives up the connection only later.
+    until(lambda: not any(node["id"] == "n1" and node["reachable"] for node in user.json("status")["nodes"]))
 
     for command in (["status"], ["members", "list"]):
         result = user.invoke(*command, "--json")
