@@ -34,7 +34,7 @@ def run_module(clone, *words):
     return subprocess.run([sys.executable, "-m", *words], cwd=clone, capture_output=True, text=True)
 
 
-@pytest.mark.timeout(600, func_only=True)
+@pytest.mark.timeout(1_800, func_only=True)  # It runs 15 other tests in turn.
 def test_record_passes_the_compatibility_tests_and_freezes_its_level(clone):
     recorded = run_module(clone, "tests.compat.record")
     assert recorded.returncode == 0, recorded.stderr
