@@ -68,3 +68,13 @@ def lead(cluster: LocalCluster, node_id: str) -> None:
     """Makes the node the leader. That is refused until the present one has heard that it has caught up."""
     url = f"{cluster.node(node_id).http}/v1/cluster/leader"
     until(lambda: get(url, {"id": node_id})[0] == 200, f"{node_id} does not take over")
+
+
+def upgraded_program() -> str:
+    """Returns the source of the latest release's program, after the upgrade steps that today's client requires."""
+    replacements_by_release = {"0.12.0": {"at=good.id": 'at=f"snapshot:{good.id}"'}}
+    source = (RECORDS[LAST] / "program.py").read_text()
+    for old, new in replacements_by_release.get(LAST, {}).items():
+        assert old in source
+        source = source.replace(old, new)
+    return source

@@ -54,7 +54,7 @@ def test_production_installation_has_the_tested_versions(
     made = venv("production")
     manual = (clone / "docs/install.md").read_text(encoding="utf-8").replace("/path/to/clone", str(clone))
     commands = re.findall(
-        r"^(?:/opt/lastgood/bin/)?(?:pip|cp) (.*)", manual.replace("wheels", f"{tmp_path}/wheels"), re.M
+        r"^(?:\S*/pip|python\S* -m pip|cp) (.*)", manual.replace("wheels", f"{tmp_path}/wheels"), re.M
     )
     build, copy, install = map(shlex.split, commands)
     made.pip(*build)

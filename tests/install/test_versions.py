@@ -13,7 +13,7 @@ from typing import Final
 import pytest
 
 from lastgood.testing import TestCluster
-from tests.compat.releases import LAST, RECORDS
+from tests.compat.releases import upgraded_program
 from tests.install.conftest import ROOT, Venv
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(1800)]
@@ -50,5 +50,4 @@ def test_sdk_works_with_the_oldest_and_newest_dependencies(
     command = (made.python, "-m", "pytest", "-q", "-m", "not slow", "-o", "filterwarnings=default", "tests/unit/sdk")
     # Slow tests exercise our code rather than its dependencies, so they run only in the main environment.
     made.run(*command, cwd=clone, env={**made.environ(), "PYTHONPATH": ""})
-    program = RECORDS[LAST] / "program.py"
-    assert made.run(made.python, program, ",".join(lastgood_cluster.endpoints)).stdout == "ok\n"
+    assert made.run(made.python, "-c", upgraded_program(), ",".join(lastgood_cluster.endpoints)).stdout == "ok\n"
