@@ -106,6 +106,7 @@ def test_sqlalchemy_suite_has_only_expected_failures(running: LocalCluster, tmp_
 # ------------------------------------------------------------ Django
 DJANGO: Final = {
     r"test_custom_test_name": "wants the name of a test's database alone, where ours has the nodes too",
+    r"test_setup_worker_connection_respects": "expects a worker to copy a file into memory; ours uses a cloned space",
 }
 SETTINGS: Final = """
 DATABASES = {{
@@ -113,7 +114,6 @@ DATABASES = {{
 }}
 SECRET_KEY = "tests"
 PASSWORD_HASHERS = ["django.contrib.auth.hashers.MD5PasswordHasher"]
-DEFAULT_AUTO_FIELD = "django.db.models.AutoField"
 USE_TZ = False
 """
 
@@ -134,7 +134,7 @@ def source(name: str, folder: Path, release: str | None = None) -> Path:
     ("release", "parts", "least"),
     [
         pytest.param(None, ("backends", "transactions", "schema", "migrations"), 1000),
-        ("4.2.30", ("transactions",), 50),
+        ("5.2.20", ("transactions",), 50),
     ],
 )
 def test_django_suite_has_only_expected_failures(
@@ -146,7 +146,7 @@ def test_django_suite_has_only_expected_failures(
     paths = f"{tests}{os.pathsep}{tests.parent}"
     found = run("runtests.py", "--settings=space", "--parallel=1", *parts, folder=tests, PYTHONPATH=paths)
     assert int(re.findall(r"^Ran (\d+) tests", found, re.M)[0]) > least, found
-    assert unexplained(found, r"^(?:FAIL|ERROR): \w+ \((\S+)\)", DJANGO) == []
+    assert unexplained(found, r"^(?:FAIL|ERROR): \w+ \((\S+)\)", DJANGO) == [], found
 
 
 # ------------------------------------------------------------ programs that use `sqlite3`
