@@ -63,7 +63,7 @@ help:
 	@echo "  trust              Run long simulations, faults and fuzzing (5 hours)"
 	@echo; echo "Benchmark:"
 	@echo "  bench              Measure throughput and latency on this machine"
-	@echo "  bench-transfer     Compare transfers with etcd, Redis and rsync (35 minutes)"
+	@echo "  bench-transfer     Compare transfers with etcd, Redis and rsync (an hour)"
 	@echo "  bench-hotupdate    Measure rollbacks, arenas and latency during updates"
 
 setup: $(STAMP)

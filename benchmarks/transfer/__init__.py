@@ -1,6 +1,6 @@
 """`python -m benchmarks transfer`: T7, T8 and T9 side by side with etcd, Redis and rsync in one run.
 
-Not among the benchmarks that run by default: with 1 GiB and two runs it takes about 40 minutes.
+Not among the benchmarks that run by default: with 1 GiB and three runs it takes about an hour.
 """
 
 import argparse
