@@ -26,8 +26,6 @@ def sdk() -> dict[str, list[str] | None]:
 
     def members(prefix: str, thing: Any, depth: int) -> None:
         for name in (name for name in dir(thing) if not name.startswith("_") or name in SPECIAL):
-            if type(inspect.getattr_static(thing, name, None)).__module__ == "lastgood.guesses":
-                continue  # in 0.11.0, it only raises an error that names the right spelling
             value, path = getattr(thing, name, None), f"{prefix}.{name}"
             if inspect.ismodule(value):
                 if value.__name__ == path and path.removeprefix("lastgood.") in OFFERED:

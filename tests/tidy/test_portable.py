@@ -25,7 +25,7 @@ def needed(source: str) -> list[str]:
 def test_linux_specific_names_come_from_one_module() -> None:
     paths = [path for folder in FOLDERS for path in (ROOT / folder).rglob("*.py")]
     found = [f"{path.relative_to(ROOT)}: {name}" for path in paths for name in needed(path.read_text(encoding="utf-8"))]
-    assert found == [], "take them from lastgood.linux; add names of POSIX to tests/portable.py"
+    assert found == [], "take them from lastgood.process.linux; add names of POSIX to tests/portable.py"
 
 
 def test_check_detects_linux_specific_names() -> None:

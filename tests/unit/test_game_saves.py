@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from lastgood_server.chaos.game_day.game import Game
-from tests.unit.sdk.memento.placed_space import PAGE, Space
+from tests.unit.sdk.encoding.layout.placed_space import PAGE, Space
 
 ENCODINGS = [msgspec.json.encode, msgspec.msgpack.encode]
 

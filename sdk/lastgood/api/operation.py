@@ -7,7 +7,7 @@ The client's calls and the node's routes, validation, stream operations and Open
 declaration, so they cannot disagree. Decoding rejects unknown fields and wrong types. Binary fields are base64 in JSON
 and `bin` in MessagePack. Default values are not sent, so an older node receives new fields only if they are used.
 
-Programs can import this module's top-level names from `lastgood.requests`, so they cannot be renamed.
+Programs can import this module's top-level names from `lastgood.api.requests`, so they cannot be renamed.
 
 The base classes of requests are `Question` (a read), `Nothing` (no fields), `Seated` (a change that can be retried
 safely), `Signed` (a change whose events name its author) and `Accountable` (one that is also logged).

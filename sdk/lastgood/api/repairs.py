@@ -1,4 +1,4 @@
-"""The undo of a repair, for clients that cannot run `lastgood.repair` themselves."""
+"""The undo of a repair, for clients that cannot run `lastgood.client.repair` themselves."""
 
 from typing import Annotated
 

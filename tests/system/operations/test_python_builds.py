@@ -57,7 +57,7 @@ def test_arena_is_shared_without_linux_specific_names(python_with, tmp_path):
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["TCP_NOTSENT_LOWAT", "TCP_USER_TIMEOUT"], ids=["before the hello", "at the hello"])
 def test_up_reports_an_unexpected_raft_link_error(name, python_with, tmp_path):
-    planted = f"import lastgood_server.cluster.api.connections, lastgood.linux\ndel lastgood.linux.{name}"
+    planted = f"import lastgood_server.cluster.api.connections\nfrom lastgood.process import linux\ndel linux.{name}"
     environ = os.environ | python_with(planted) | {"XDG_STATE_HOME": str(tmp_path / "state")}
     cluster = LocalCluster.create(tmp_path / "cluster", nodes=2)
     command = [sys.executable, "-c", "import lastgood_server; lastgood_server.main()", "up", "--data", cluster.folder]
@@ -67,7 +67,7 @@ def test_up_reports_an_unexpected_raft_link_error(name, python_with, tmp_path):
             up.send_signal(signal.SIGINT)
     finally:
         cluster.stop()
-    assert f"can't be set up: AttributeError: module 'lastgood.linux' has no attribute '{name}'" in said
+    assert f"can't be set up: AttributeError: module 'lastgood.process.linux' has no attribute '{name}'" in said
     lines = (cluster.folder / said.split()[1].rstrip(":") / "node.log").read_text().splitlines()
     (logged,) = [json.loads(line) for line in lines if '"raft.link_failed"' in line]
     assert f"linux.{name}" in logged["error"]["trace"]

@@ -10,8 +10,8 @@ import lastgood
 from lastgood import hotswap
 from tests.unit.sdk.fake_cluster import FakeCluster
 from tests.unit.sdk.hotswap.hosts import NEVER_S, PATIENT, swap
-from tests.unit.sdk.memento.unreliable_space import Doubtful
 from tests.unit.sdk.turns import turned
+from tests.unit.sdk.unreliable_space import Doubtful
 
 
 @dataclass

@@ -6,7 +6,7 @@ import pytest
 
 import lastgood
 from tests.unit.sdk.fake_cluster import FakeCluster
-from tests.unit.sdk.memento.unreliable_space import Doubtful
+from tests.unit.sdk.unreliable_space import Doubtful
 
 
 class Scores:

@@ -1,0 +1,166 @@
+"""Puts the costs and caveats of a rollback into words, so that every client shows the same ones."""
+
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from lastgood.api.answers import ChangedBy, Overwritten, SpacesRolledBack
+from lastgood.conventions.moments import is_undo_label
+from lastgood.conventions.shortened_names import SHORTENED_NAMES_WARNING
+from lastgood.encoding.fields.migration_count import ROLLBACK_WARNING
+from lastgood.errors import Conflict
+
+LISTED_NAMES_MAX: Final = 20
+RELABELLED_NAMES_MAX: Final = 100
+REASON_OUTSIDE_PERIOD: Final = "did not go from good to bad within the period"
+REASON_UNDO_UNKNOWN: Final = "the history no longer shows which values the rollback changed"
+_UNDO_UNKNOWN_PREFIX: Final = f"{REASON_UNDO_UNKNOWN} after "
+
+
+def unknown_undo_reason(moment: str) -> str:
+    """Explains why an undo skips a space. `moment` refers to the state that the rollback replaced."""
+    return f"{_UNDO_UNKNOWN_PREFIX}{moment}"
+
+
+def unknown_undos(result: SpacesRolledBack) -> dict[str, str]:
+    """Returns the spaces that an undo has skipped with `unknown_undo_reason`, each with the moment in that reason."""
+    entries = (entry.partition(f": {_UNDO_UNKNOWN_PREFIX}") for entry in result.without or ())
+    return {space: moment for space, _, moment in entries if moment}
+
+
+def has_unattributed_changes(authors: Iterable[Overwritten | ChangedBy], change_count: int) -> bool:
+    """Returns whether some of the changes have no known author, which makes each count by author a lower bound."""
+    return sum(author.count for author in authors if author.by or author.program) < change_count
+
+
+def preview_advice(count: int, *, at_most: bool = False, deleted_count: int = 0, is_undo: bool = False) -> str:
+    """Says how many later changes a rollback would discard, and how to keep them."""
+    amount = f"{'at most ' if at_most else ''}{_count(count, 'later change')}"
+    text = f"This {'undo' if is_undo else 'rollback'} would discard {amount}"
+    if deleted_count and is_undo:  # `count` omits the changes of the spaces that are deleted
+        text += f" and delete {_count(deleted_count, 'space')}, including any changes since the rollback"
+    elif deleted_count:
+        text += f" and delete {_count(deleted_count, 'newer space')}"
+    if count and not is_undo:
+        return f"{text}. If some of the changes were valid, `lastgood repair` is the better choice."
+    return f"{text}."
+
+
+def with_caveats(result: SpacesRolledBack) -> SpacesRolledBack:
+    """Derives `advice` and `warnings` from the other fields of a result."""
+    advice = ""
+    is_undo = bool(result.overwritten) or (result.to or "").startswith("@before-rollback-")
+    if result.dry_run and (result.changed or result.made or result.writes):
+        advice = preview_advice(result.writes, at_most=bool(result.at_most), deleted_count=result.made, is_undo=is_undo)
+        if (result.by_others or result.after_period) and not is_undo:
+            advice = _unrelated_changes_advice(result)
+    warnings = _selection_warnings(result)
+    _, migration_warning, details = (result.notice or "").partition(ROLLBACK_WARNING)
+    if migration_warning:  # it also remains in `notice`, where older clients expect it
+        warnings.append(migration_warning + details)
+    if is_undo and result.writes:
+        if result.dry_run:
+            verb = "may overwrite" if result.at_most else "would overwrite"
+        else:
+            verb = "may have overwritten" if result.at_most else "overwrote"
+        names = _list_names([*result.overwritten], has_more=sum(result.overwritten.values()) < result.writes)
+        warnings.append(f"This undo {verb} later changes in {names}.")
+    if result.deletion_risk:
+        warnings.append(
+            f"Newer spaces may be deleted permanently, because {result.deletion_risk}. A rollback with --keep-new "
+            "(`keep_new`) leaves them in place."
+        )
+    if result.lost:
+        warnings.append(
+            f"The undo cannot restore {_count(len(result.lost), 'space')}, which the cluster has removed permanently: "
+            f"{_list_names(result.lost)}."
+        )
+    if skipped_spaces := unknown_undos(result):
+        warnings.append(
+            f"The rollback was not undone in {_list_names([*skipped_spaces])}. You can instead roll back all of "
+            f"{result.only} to the state before the rollback, but that also discards the later changes to it."
+        )
+    if result.unexamined:
+        warnings.append(
+            f"The search did not examine {_count(result.unexamined, 'version')} after the period. A value may have "
+            "recovered since, and become bad again legitimately."
+        )
+    if any(REASON_OUTSIDE_PERIOD in entry for entry in result.without or ()):
+        warnings.append(
+            "A value that was already bad at the start of the period is not rolled back, but the incident may have "
+            "made it worse. To correct such values, use `lastgood repair`."
+        )
+    if result.approximate:
+        warnings.append(
+            f"The result is approximate for {_list_names(result.approximate)}. The history has been thinned, so the "
+            "search may have missed the last good value."
+        )
+    return replace(result, advice=advice, warnings=warnings)
+
+
+def _unrelated_changes_advice(result: SpacesRolledBack) -> str:
+    """Leads with the discarded changes that the incident did not cause, because they are probably valid."""
+    is_partial = has_unattributed_changes(result.authors or (), result.writes)
+    amounts = []
+    if result.by_others:
+        amounts.append(f"{'at least ' if is_partial else ''}{_count(result.by_others, 'change')} by other authors")
+    if result.after_period:
+        # For entire states, this count follows from the version numbers, and is always exact.
+        bound = "at least " if is_partial and result.only else ""
+        amounts.append(f"{bound}{_count(result.after_period, 'change')} made after the period")
+    total = f"{'at most ' if result.at_most else ''}{_count(result.writes, 'later change')}"
+    text = f"This rollback would discard {' and '.join(amounts)}, out of {total}."
+    if result.at_most or (is_partial and result.by_others is not UNSET):
+        text += " Not all changes could be examined."
+    return f"{text} To keep the valid changes, use `lastgood repair` instead."
+
+
+def ambiguous_label_refusal(label: str, prefixes: Sequence[str]) -> str | None:
+    """Explains why a rollback to a label without a prefix is refused, or returns None if at most one prefix has it."""
+    if len(prefixes) < 2 or is_undo_label(label):
+        return None
+    choices = " or ".join(f"--prefix {prefix}" if prefix else "--all" for prefix in prefixes[:LISTED_NAMES_MAX])
+    return f"snapshots {label} were taken of several prefixes; select one with {choices} (`prefix` in Python and HTTP)"
+
+
+def check_label(preview: SpacesRolledBack, *, shared_snapshot: bool) -> None:
+    """Raises Conflict if a dry run shows that its label has several meanings."""
+    if preview.relabelled and not shared_snapshot:
+        raise Conflict(
+            f"{preview.to} is the snapshot that was taken of all these spaces together at {preview.taken}, but there "
+            f"are newer snapshots {preview.to} of {_list_names(preview.relabelled)}. To use the shared snapshot, add "
+            "--shared-snapshot (shared_snapshot=True). To use the newest one of each space, pass --names (names=) "
+            "without --prefix"
+        )
+
+
+def _selection_warnings(result: SpacesRolledBack) -> list[str]:
+    """Warns if the prefix or the label may select other spaces or states than the user meant."""
+    warnings = []
+    if result.also_selected:
+        warnings.append(
+            f"The prefix {result.prefix!r} is the name of a space, but also selects others, such as "
+            f"{result.also_selected}. To roll back only that space, select it by name."
+        )
+    if result.may_miss_shortened:
+        warnings.append(SHORTENED_NAMES_WARNING)
+    if result.relabelled:
+        warnings.append(
+            f"There are newer snapshots {result.to} of {_list_names(result.relabelled)}. They are not used, because "
+            "the label refers to the snapshot that was taken of all spaces together. To use the newest one of each "
+            "space, select the spaces by name (--names) and omit the prefix."
+        )
+    return warnings
+
+
+def _count(count: int, noun: str) -> str:
+    return f"{count:,} {noun}{'' if count == 1 else 's'}"
+
+
+def _list_names(names: list[str], *, has_more: bool = False) -> str:
+    if not names:
+        return "some spaces"
+    suffix = " and other spaces" if has_more or len(names) > LISTED_NAMES_MAX else ""
+    return ", ".join(names[:LISTED_NAMES_MAX]) + suffix

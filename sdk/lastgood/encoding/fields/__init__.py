@@ -1,0 +1,1 @@
+"""Paths, list items and differences of decoded states."""
