@@ -1,4 +1,4 @@
-// The lastgood client for Node.js 18 or later. It has no dependencies: install this directory with npm, or copy this
+// The lastgood client for Node.js 26 or later. It has no dependencies: install this directory with npm, or copy this
 // file into your project. lastgood.d.mts documents the API.
 //
 //   const room = await connect(['http://127.0.0.1:7801'], { program: 'game-server' }).room('room-17');
@@ -7,6 +7,7 @@
 import { AsyncLocalStorage } from 'node:async_hooks';
 import { createHash, randomUUID } from 'node:crypto';
 import { setTimeout as sleep } from 'node:timers/promises';
+import { isDeepStrictEqual } from 'node:util';
 
 export class Refused extends Error {
   constructor(problem) {
@@ -18,10 +19,12 @@ export class Refused extends Error {
 
 export class Outdated extends Error {
   constructor(rolledBack) {
-    super(rolledBack ? 'the room was rolled back' : 'another client has saved');
+    super(rolledBack ? 'the room was rolled back' : 'another client has saved since the load, or this one has saved another object');
     this.rolledBack = rolledBack;
   }
 }
+
+export class UpdateRolledBack extends Error {}
 
 export class UnknownOutcome extends Error {}
 
@@ -114,7 +117,7 @@ export function connect(nodes, { program = 'node', token, patienceMs = 30_000, p
     return sendOnce(`${String(nodes[preferredNode]).replace(/\/$/, '')}/v1${path}`, { method: 'POST', headers, body }, timeoutMs);
   }
 
-  const client = { call, postOnce, pause, patienceMs, queues: new ChangeQueues(patienceMs) };
+  const client = { call, postOnce, pause, patienceMs, queues: new ChangeQueues(patienceMs), origins: new WeakMap() };
   return {
     room: (name, options) => new Room(client, name).open(options),
     change: (rooms, modify, otherwise) => Room.change(client, rooms, modify, otherwise),
@@ -133,10 +136,8 @@ export function connect(nodes, { program = 'node', token, patienceMs = 30_000, p
   };
 }
 
-// The guards whose blocks have started the running code. Each is `{ client, name, epoch }`. A failed
-// guard keeps its epoch, because tasks that its block has started may still try to write. It also has
-// `wasRefused`, which is true once the rollback has failed a save of theirs, and `reloadedRooms`, the handles through
-// which they have loaded after that, and may save again. Unfinished work of the block ends with the refusal.
+// The guards whose blocks have started the running code. Each is `{ client, name, epoch }`. A guard that has ended
+// with `hasFailed` keeps its epoch, because tasks that its block has started may still try to write.
 const enclosingGuards = new AsyncLocalStorage();
 
 const enclosingGuard = (client, name) => enclosingGuards.getStore()?.find((guard) => guard.client === client && guard.name === name);
@@ -144,32 +145,27 @@ const enclosingGuard = (client, name) => enclosingGuards.getStore()?.find((guard
 // Returns the epoch that a write to this room requires, or undefined outside a guard of the room.
 const guardedEpoch = (client, name) => enclosingGuard(client, name)?.epoch;
 
+// Once a failed block has ended, the error is not Outdated, which its tasks would answer by loading and retrying.
 function rolledBackError(client, name) {
-  const error = new Outdated(true);
-  if (enclosingGuard(client, name)?.reloadedRooms) {
-    error.message += `: this task was started in a failed guard of "${name}", so it can only save again after a refused save() `
-      + 'and a later load() on the same handle. Start long-running tasks outside the guard';
-  }
-  return error;
-}
-
-function recordFailedSave(client, name, error) {
   const guard = enclosingGuard(client, name);
-  if (guard?.reloadedRooms && error instanceof Outdated && error.rolledBack) guard.wasRefused = true;
+  if (!guard?.hasFailed) return new Outdated(true);
+  const error = new UpdateRolledBack(`this task was started in a failed guard of "${name}", so it can no longer write to that room. `
+    + 'Start long-running tasks outside the guard');
+  if (!guard.hasLoggedRefusal) process.emitWarning(error.message, 'LastgoodWarning'); // the task may ignore all errors
+  guard.hasLoggedRefusal = true;
   return error;
 }
 
-let hasWarnedOfFailedGuard = false;
-
-function warnOfSaveAfterFailedGuard(client, name) {
-  if (hasWarnedOfFailedGuard || !enclosingGuard(client, name)?.wasRefused) return;
-  hasWarnedOfFailedGuard = true;
-  process.emitWarning(`a task that a failed guard of "${name}" started has loaded and saved again. If that task repeats the guarded `
-    + 'change, the rollback is lost. Start long-running tasks outside the guard', 'LastgoodWarning');
+function asOutdated(error, client, name) {
+  if (error.code !== 'precondition_failed') return error;
+  return 'epoch' in error.problem ? rolledBackError(client, name) : new Outdated(false);
 }
 
-// A handle for one space. A version is `{ etag, epoch, lvc }`, and a save is `{ room, base, txId, body }`, where `base`
-// is the version that it replaces. A save never reads `#version` again, because overlapping calls may change it.
+// A handle for one space. A version is `{ etag, epoch, lvc }`, and a save is `{ room, base, txId, body, origin }`, where
+// `base` is the version that it replaces. A save never reads `#version` again, because overlapping calls may change it.
+//
+// `client.origins` has `{ name, id, version }` for each object that `load` has returned. `version` is the one at which it
+// was loaded or last saved, or that of the first load after a refusal, from which the program may have refreshed it.
 class Room {
   #client;
   #name;
@@ -179,7 +175,8 @@ class Room {
   #guardEpoch; // the epoch at which the current guard began
   #rollbackPending = false; // a guard has failed, and its rollback may not have happened yet
   #needsPolicy = false; // the space still lacks CONDITIONAL_POLICY
-  #copies = new LoadedCopies();
+  #soleOrigins; // of the object that has `#version` and those refreshed from it; saving any other value counts as saving them
+  #refusedOrigins = new Set();
 
   constructor(client, name, version) {
     this.#client = client;
@@ -196,20 +193,27 @@ class Room {
   }
 
   async load(otherwise) {
-    const guard = enclosingGuard(this.#client, this.#name);
-    const followsRefusal = guard?.wasRefused;
-    const { state = otherwise, version } = await this.#read();
-    if (followsRefusal) guard.reloadedRooms.add(this);
+    const { state: storedState, version, notFound } = await this.#read();
+    const state = notFound ? copyOfDefault(otherwise) : storedState;
+    const origin = { name: this.#name, id: randomUUID(), version };
+    if (state === Object(state) && state !== otherwise) this.#client.origins.set(state, origin);
+    // A load that still has the refused version began before the refusal.
+    const renewedOrigins = [...this.#refusedOrigins].filter((refusedOrigin) => refusedOrigin.version.etag !== version.etag);
+    for (const refusedOrigin of renewedOrigins) {
+      refusedOrigin.version = version;
+      this.#refusedOrigins.delete(refusedOrigin);
+    }
+    // If the handle has loaded or saved this version before, a later copy may come from another task's object.
+    const isKnownVersion = this.#soleOrigins !== undefined && version.etag === this.#version.etag;
+    this.#soleOrigins = isKnownVersion ? [] : [origin, ...renewedOrigins];
     this.#version = version;
-    this.#copies.recordLoad(state, version);
     return state;
   }
 
   async save(state) {
     const save = this.#prepareSave(state);
     await this.#awaitRollback();
-    this.#version = await this.#put(save).catch((error) => { throw recordFailedSave(this.#client, this.#name, error); });
-    this.#recordSave(state);
+    this.#recordSave(save, await this.#put(save));
     await this.#enablePolicy();
   }
 
@@ -222,7 +226,7 @@ class Room {
     const headers = { ...idempotencyHeader(), 'if-match': this.#loadedVersion().etag };
     await this.#awaitRollback();
     const { error } = await this.#call('DELETE', '', { headers });
-    if (error && error.code !== 'not_found') throw asOutdated(error);
+    if (error && error.code !== 'not_found') throw asOutdated(error, this.#client, this.#name);
   }
 
   async guard(label, deadlineS, block, { lostS = 5 } = {}) {
@@ -245,7 +249,8 @@ class Room {
     };
     this.#guardEpoch = openResponse.headers.get('x-lastgood-epoch');
     const guard = { client: this.#client, name: this.#name, epoch: this.#guardEpoch };
-    const outerGuards = enclosingGuards.getStore()?.filter(({ client, name, epoch }) => epoch && (client !== this.#client || name !== this.#name));
+    const stillApplies = ({ client, name, epoch, hasFailed }) => hasFailed || (epoch && (client !== this.#client || name !== this.#name));
+    const outerGuards = enclosingGuards.getStore()?.filter(stillApplies);
     try {
       const result = await enclosingGuards.run([...outerGuards ?? [], guard], block);
       await post(`/${id}/confirm`, { headers: idempotencyHeader() }).catch((error) => {
@@ -257,7 +262,7 @@ class Room {
       return result;
     } catch (error) {
       stop();
-      guard.reloadedRooms = new WeakSet();
+      guard.hasFailed = true;
       this.#rollbackPending = true;
       await post(`/${id}/abort`, { headers: idempotencyHeader() }).catch(() => {}); // if this fails, the missing heartbeats end the guard
       throw error;
@@ -285,7 +290,7 @@ class Room {
     const names = rooms.map((room) => room.#name);
     const deadline = Date.now() + client.patienceMs;
     const initialJson = stringify(otherwise); // parsed for each use, because `modify` changes the result
-    let epochs = rooms.map((room) => room.#guardEpoch ?? guardedEpoch(client, room.#name)); // the guard may fail while this call is queued
+    let epochs = rooms.map((room) => guardedEpoch(client, room.#name) ?? room.#guardEpoch); // the guard may fail while this call is queued
     const release = await client.queues.acquire(names, deadline);
     const writerPause = new WriterPause(client, names);
     try {
@@ -332,13 +337,13 @@ class Room {
     if (error?.code === 'gone') throw unknownOutcome('POST /states', error);
     // A conflict without `space` means that the cluster's feature level is too low.
     if (error?.code === 'conflict' && error.problem.space) throw new Outdated(false);
-    if (error) throw asOutdated(error);
+    if (error) throw asOutdated(error, client, error.problem.space);
   }
 
   static async saveBatch(client, rooms, states) {
     rooms = Room.#validateRooms(client, rooms, 0, BATCH_ROOMS_MAX);
     checkStates(rooms, states);
-    const saves = rooms.map((room, i) => ({ ...room.#prepareSave(states[i]), state: states[i] }));
+    const saves = rooms.map((room, i) => room.#prepareSave(states[i]));
     const failures = new Map();
     for (const room of rooms) await room.#awaitRollback();
     if (saves.length) await Room.#sendBatch(client, saves, undefined, Date.now() + client.patienceMs);
@@ -347,10 +352,10 @@ class Room {
     const timer = startTimer(() => timeout.abort(), client.patienceMs);
     for (const save of saves) {
       try {
-        save.room.#version = save.error ? await save.room.#findEarlierAttempt(save, save.error, timeout.signal) : save.version;
-        save.room.#recordSave(save.state);
+        const version = save.error ? await save.room.#findEarlierAttempt(save, save.error, timeout.signal) : save.version;
+        save.room.#recordSave(save, version);
       } catch (error) {
-        failures.set(save.room.#name, recordFailedSave(client, save.room.#name, error));
+        failures.set(save.room.#name, error);
       }
     }
     for (const room of rooms) if (!failures.has(room.#name)) await room.#enablePolicy(timeout.signal);
@@ -418,29 +423,34 @@ class Room {
     return { state, version, notFound: response.error };
   }
 
-  #loadedVersion({ isSave = false } = {}) {
+  // Returns the version that a write replaces. A new space has nothing to lose, so it accepts any object.
+  #loadedVersion(origin) {
     if (!this.#version) throw new Error(`load the room before you save or delete it: "${this.#name}" has not been loaded`);
-    const guard = enclosingGuard(this.#client, this.#name);
-    if (isSave && guard?.reloadedRooms?.has(this)) return this.#version;
+    const version = (this.#version.lvc > 0 && origin?.version) || this.#version;
     // The node rejects an older epoch. A newer one was loaded after the guard had been rolled back.
-    if (Number(this.#version.epoch) > Number(guard?.epoch ?? Infinity)) {
-      const error = rolledBackError(this.#client, this.#name);
-      throw isSave ? recordFailedSave(this.#client, this.#name, error) : error;
-    }
-    return this.#version;
+    if (Number(version.epoch) > Number(guardedEpoch(this.#client, this.#name) ?? Infinity)) throw rolledBackError(this.#client, this.#name);
+    return version;
   }
 
-  #recordSave(state) {
-    this.#copies.recordSave(state, this.#name);
-    warnOfSaveAfterFailedGuard(this.#client, this.#name);
+  #recordSave({ base, origin }, version) {
+    if (origin) this.#soleOrigins = [origin];
+    for (const soleOrigin of this.#soleOrigins ?? []) {
+      if (origin || soleOrigin.version.etag === base.etag) soleOrigin.version = version;
+    }
+    this.#refusedOrigins.delete(origin);
+    this.#version = version;
   }
 
   // The ID is derived from the content, so the save is recognized if the program retries it after an UnknownOutcome.
+  // It differs for two loaded objects, whose equal content may be the result of two separate changes.
   #prepareSave(state) {
-    const base = this.#loadedVersion({ isSave: true });
+    const anyOrigin = this.#client.origins.get(state);
+    const origin = anyOrigin?.name === this.#name ? anyOrigin : undefined;
+    const base = this.#loadedVersion(origin);
     const body = stringify(state);
     if (base.partial) throw new Error(`load room "${this.#name}" before you save it: the listing did not return its whole state`);
-    return { room: this, base, body, txId: createHash('sha256').update(this.#id + base.etag + body).digest('hex').slice(0, 32) };
+    const txId = createHash('sha256').update((origin?.id ?? this.#id) + base.etag + body).digest('hex').slice(0, 32);
+    return { room: this, base, body, txId, origin };
   }
 
   // Returns the new version. If-Match prevents a retry from being applied twice, so no idempotency key is needed.
@@ -451,8 +461,10 @@ class Room {
 
   // Returns the version that an earlier attempt of a rejected save created, and throws if there is none. Any save may
   // have been sent twice, because proxies also retry requests.
-  async #findEarlierAttempt({ base, txId }, error, signal) {
-    if (error.code !== 'precondition_failed' || 'epoch' in error.problem) throw asOutdated(error);
+  async #findEarlierAttempt({ base, txId, origin }, error, signal) {
+    if (error.code !== 'precondition_failed') throw error;
+    if (origin) this.#refusedOrigins.add(origin);
+    if ('epoch' in error.problem) throw rolledBackError(this.#client, this.#name);
     const nextVersionQuery = `?at=lvc:${base.lvc + 1}`;
     try {
       const moment = requireSuccess(await this.#call('GET', `/moment${nextVersionQuery}`, { signal })).value;
@@ -476,27 +488,13 @@ class Room {
   }
 }
 
-let hasWarnedOfSharedHandle = false;
-
-// Detects that two objects that a handle loaded at one version are both saved, so that one overwrites the other.
-class LoadedCopies {
-  #groups = new WeakMap(); // by unsaved object; the objects of one version share a group
-  #currentGroup;
-
-  recordLoad(state, { etag }) {
-    if (this.#currentGroup?.etag !== etag) this.#currentGroup = { etag, saveCount: 0 };
-    if (typeof state === 'object' && state !== null) this.#groups.set(state, this.#currentGroup);
-  }
-
-  recordSave(state, name) {
-    const group = this.#groups.get(state);
-    if (!group) return;
-    this.#groups.delete(state);
-    group.saveCount += 1;
-    if (group.saveCount === 1 || hasWarnedOfSharedHandle) return;
-    hasWarnedOfSharedHandle = true;
-    process.emitWarning(`two objects that were loaded at one version of room "${name}" have both been saved, so the changes of one `
-      + 'are lost. Use change(), or a separate handle for each request.', 'LastgoodWarning');
+// The program may pass the same default for other rooms. One that has no equal copy, such as a symbol, is returned as it is.
+function copyOfDefault(otherwise) {
+  try {
+    const copy = structuredClone(otherwise);
+    return isDeepStrictEqual(copy, otherwise) ? copy : otherwise;
+  } catch {
+    return otherwise;
   }
 }
 
@@ -737,7 +735,7 @@ function checkStates(rooms, states) {
 }
 
 function versionOf({ headers }) {
-  const etag = headers.get('etag').replace(/^W\//, ''); // a compressing proxy adds W/, which nodes before 0.6 reject
+  const etag = headers.get('etag').replace(/^W\//, ''); // a compressing proxy adds W/
   return { etag, epoch: headers.get('x-lastgood-epoch'), lvc: Number(headers.get('x-lastgood-lvc')) };
 }
 
@@ -747,7 +745,6 @@ function parseETag(etag) {
   return { etag, epoch, lvc: Number(lvc) };
 }
 
-const asOutdated = (error) => (error.code === 'precondition_failed' ? new Outdated('epoch' in error.problem) : error);
 const randomTxId = () => randomUUID().replaceAll('-', '');
 // Node.js would fire a longer timer, such as one for a `patienceMs` of Infinity, immediately.
 const startTimer = (callback, delayMs) => setTimeout(callback, Math.max(0, Math.min(delayMs, 2 ** 31 - 1)));
@@ -798,8 +795,17 @@ function parseProblem(text, contentType) {
   }
 }
 
+// With HTTP/2, `fetch` would keep a connection after a time-out, and send every retry into it even if it is dead. This
+// dispatcher selects HTTP/1.1, and leaves everything else, such as a proxy, to the program's global one.
+const GLOBAL_DISPATCHER = Symbol.for('undici.globalDispatcher.2');
+const HTTP_1_DISPATCHER = {
+  dispatch: (options, handler) => globalThis[GLOBAL_DISPATCHER].dispatch({ ...options, allowH2: false }, handler),
+  get isMockActive() { return globalThis[GLOBAL_DISPATCHER].isMockActive; }, // lets undici's MockAgent match request bodies
+};
+
 // In a fleet, a node redirects to the room's cluster. `fetch` would drop the token when following the redirect.
 async function fetchWithRedirect(url, options) {
+  if (globalThis[GLOBAL_DISPATCHER]) options = { ...options, dispatcher: HTTP_1_DISPATCHER };
   const response = await fetch(url, { ...options, redirect: 'manual' });
   if (response.status !== 307) return response;
   await response.arrayBuffer();
@@ -843,21 +849,15 @@ function stringify(state) {
       keys.pop();
     }
     ancestors.push(value);
-    keys.push(Array.isArray(this) ? '*' : key);
-    if ((value instanceof Map || value instanceof Set) && value.size) warnOfLostEntries(value, keys.slice(1).join('/'));
+    keys.push(key);
+    if ((value instanceof Map || value instanceof Set) && value.size) throw lostEntriesError(value, keys.slice(1).join('/'));
     return value;
   }
   return JSON.stringify(state, mark)?.replace(MARKED_NUMBER, '$1');
 }
 
-const WARNED_PATHS_MAX = 100; // a path may contain the ID of a player, so there can be any number of them
-const warnedPaths = new Set();
-
-// This is no error, because a program may keep a transient Map or Set in its state.
-function warnOfLostEntries(collection, path) {
-  if (warnedPaths.has(path) || warnedPaths.size >= WARNED_PATHS_MAX) return;
-  warnedPaths.add(path);
+function lostEntriesError(collection, path) {
   const [type, replacement] = collection instanceof Map ? ['Map', 'a plain object'] : ['Set', 'an array'];
-  process.emitWarning(`the ${type} at ${path ? `"${path}"` : 'the root of the state'} is saved as {}, so its entries are lost. `
-    + `Use ${replacement}, or give it a toJSON method.`, 'LastgoodWarning');
+  return new TypeError(`the ${type} at ${path ? `"${path}"` : 'the root of the state'} would be saved as {}; nothing was saved. `
+    + `Use ${replacement}, or give it a toJSON method`);
 }

@@ -12,6 +12,7 @@ import (
 	"context"
 	"crypto/rand"
 	"crypto/sha256"
+	"encoding"
 	"encoding/hex"
 	"encoding/json"
 	"errors"
@@ -37,8 +38,8 @@ var (
 	// ErrRolledBack means that the state in memory may be corrupt. Discard it and load the room again.
 	ErrRolledBack = errors.New("lastgood: the room was rolled back")
 	// ErrConflict means that another client has saved. Load the room, and make the change again.
-	ErrConflict = errors.New("lastgood: another client has saved")
-	// ErrUnknownOutcome means that a change may or may not have been applied. Retry it, or load the room to find out.
+	ErrConflict = errors.New("lastgood: another client has saved since the load, or this one has saved another value")
+	// ErrUnknownOutcome means that a change may or may not have been applied. Retry it, or continue with a new load.
 	ErrUnknownOutcome = errors.New("lastgood: the outcome is not known")
 	// ErrRounded means that Load or Get has rounded a number to a float64, so saving the state would change it.
 	ErrRounded = errors.New("lastgood: a number was rounded")
@@ -96,7 +97,9 @@ const (
 	batchRoomsMax  = 1000
 	pageRows       = 1000
 
-	loadedCopiesMax = 64 // the loads that a handle remembers for the warning about shared handles
+	rememberedUsesMax = 256  // the loads and saves by which a handle recognizes a state
+	keptStatesMax     = 16   // those whose states it keeps in memory; weak pointers require Go 1.24
+	goroutineWords    = 1024 // covers the 65,536 newest goroutines of the process
 
 	// This policy rejects saves without If-Match, which could reintroduce a bad state after a rollback.
 	conditionalPolicy = `{"policy": {"conditional": true}}`
@@ -104,24 +107,61 @@ const (
 
 var defaultHTTPClient = &http.Client{Transport: &http.Transport{MaxIdleConnsPerHost: 256, IdleConnTimeout: time.Minute}}
 
-// Room is a handle for the state of one space. Change and Watch are safe for concurrent use. Only one goroutine at a
-// time may use the other methods, because the handle remembers a single version.
+// Room is a handle for the state of one space. Goroutines may share it, but only one of them may call Guard at a time.
 type Room struct {
 	client          *Client
 	name, path, id  string
-	loaded          revision     // of the last load or save through this handle
 	guardEpoch      atomic.Int64 // the epoch at which the current guard began, or 0
 	rollbackPending atomic.Bool  // a guard has failed, and its rollback may not have happened yet
 	needsPolicy     atomic.Bool  // the space still lacks conditionalPolicy
-	copies          loadedCopies
+
+	mutex  sync.Mutex // protects the fields below, and the origins
+	loaded revision   // of the last load or save through this handle
+	latest *origin    // the one that has brought the handle to that version
+	uses   []use      // oldest first; each address and each goroutine occurs once
+
+	forgotten          forgottenUses
+	savesPointerCopies bool // the program has saved a pointer that this handle has certainly never loaded
+}
+
+// forgottenUses summarizes the uses that exceeded rememberedUsesMax.
+type forgottenUses struct {
+	origin     *origin // is at the room's current version only if all of them are
+	last       revision
+	hasPointer bool
+	goroutines map[uint64]uint64 // a bitmap of IDs, in words of 64
+	firstWord  uint64            // the earlier words have been discarded, and count as full
+}
+
+// origin is the version at which a state in memory was loaded or last saved.
+type origin struct {
+	revision
+	id        string // tells the equal saves of two states apart
+	refusedIn uint64 // the goroutine whose save was refused, until that loads again; otherwise 0
+	isRefused bool
+	isRenewed bool // it has the version of the first load after the refusal, from which the program may have refreshed it
+}
+
+// use is a load or a save.
+type use struct {
+	address   uintptr // or 0
+	pointer   any     // or nil; it keeps the state in memory, so that its address is not reused
+	goroutine uint64  // or 0
+	origin    *origin
+	isRetry   bool // a load that follows a refusal of its goroutine
 }
 
 // revision describes the version of a state that the program has.
 type revision struct {
 	Version
 	etag    string
-	rounded string // a number that decoding could not preserve
-	partial bool   // comes from a listing, and the whole state has not been decoded
+	rounded string        // a number that decoding could not preserve
+	partial bool          // comes from a listing, and the whole state has not been decoded
+	unseen  *unseenFields // nil if the structs declare all stored fields
+}
+
+func (v revision) isBefore(other revision) bool {
+	return v.Epoch < other.Epoch || (v.Epoch == other.Epoch && v.LVC < other.LVC)
 }
 
 // save replaces the version base. Its exported fields form an element of POST /v1/states.
@@ -132,6 +172,8 @@ type save struct {
 	State   json.RawMessage `json:"state"`
 	room    *Room
 	base    revision
+	use     use           // has no origin in a Change
+	unseen  *unseenFields // those of the new version
 
 	// The progress of a save in a batch.
 	created   revision
@@ -178,11 +220,10 @@ func (c *Client) newHandle(name string) *Room {
 func (r *Room) Load(ctx context.Context, state any) (found bool, err error) {
 	current, text, err := r.read(ctx, r.guardEpoch.Load())
 	if text != nil {
-		current.rounded, err = r.client.decode(text, state)
+		current.rounded, current.unseen, err = r.decodeForSave(text, state)
 	}
 	if err == nil {
-		r.loaded = current
-		r.copies.recordLoad(state, current.etag)
+		r.recordLoad(state, current)
 	}
 	return text != nil && err == nil, err
 }
@@ -208,19 +249,60 @@ func (r *Room) read(ctx context.Context, expectedEpoch int64) (current revision,
 	return current, text, nil
 }
 
-func (c *Client) decode(text []byte, state any) (rounded string, err error) {
+func (c *Client) newDecoder(text []byte) *json.Decoder {
 	decoder := json.NewDecoder(bytes.NewReader(text))
 	if c.UseNumber {
 		decoder.UseNumber()
 	}
-	if err = decoder.Decode(state); err != nil {
+	return decoder
+}
+
+func (c *Client) decode(text []byte, state any) (rounded string, err error) {
+	if err = c.newDecoder(text).Decode(state); err != nil {
 		return "", err
 	}
 	return roundedNumber(text, state), nil
 }
 
-// Save replaces the state that this handle loaded or saved last. It returns ErrRolledBack or ErrConflict if the room
-// has changed since.
+// decodeForSave decodes into state only once, because an UnmarshalJSON method may append.
+func (r *Room) decodeForSave(text []byte, state any) (rounded string, unseen *unseenFields, err error) {
+	strict := r.client.newDecoder(text)
+	strict.DisallowUnknownFields()
+	err = strict.Decode(state)
+	if err != nil && strings.HasPrefix(err.Error(), "json: unknown field ") {
+		unseen = r.client.topLevelFields(text, indirectType(state), err)
+		if unseen != nil && !markState(state, false).hasStructInInterface {
+			return roundedNumber(text, state), unseen, nil
+		}
+		// The decoder continues after an undeclared field, but reports only the first error.
+		var fresh any
+		if fresh, err = decodeFresh(r.client.newDecoder(text), indirectType(state)); err == nil {
+			unseen = newUnseenFields(r.name, text, state, true, fresh != nil)
+		}
+	}
+	if err != nil {
+		return "", nil, err
+	}
+	return roundedNumber(text, state), unseen, nil
+}
+
+// decodeFresh returns a pointer to a new value, or nil if an interface or an UnmarshalJSON method needs an initialized one.
+func decodeFresh(decoder *json.Decoder, stateType reflect.Type) (fresh any, err error) {
+	defer func() { _ = recover() }()
+	target := reflect.New(stateType).Interface()
+	err = decoder.Decode(target)
+	if mismatch, isMismatch := err.(*json.UnmarshalTypeError); isMismatch && mismatch.Type.Kind() == reflect.Interface {
+		return nil, nil
+	}
+	return target, err
+}
+
+// Save returns ErrRolledBack or ErrConflict if the room has changed since this pointer was loaded or last saved through
+// this handle. Any other value counts as a copy of what the calling goroutine last loaded or saved, or else of the
+// handle's latest state. After such an error, the handle's next Load counts for the refused state too. A state that the
+// handle may have forgotten is refused too, unless everything that it has forgotten is still current.
+//
+// If state has the loaded type, the stored fields that its structs do not declare are preserved.
 func (r *Room) Save(ctx context.Context, state any) error {
 	s, err := r.prepareSave(ctx, state)
 	if err != nil {
@@ -228,23 +310,28 @@ func (r *Room) Save(ctx context.Context, state any) error {
 	}
 	created, err := s.put(ctx)
 	if err == nil {
-		r.loaded = created
-		r.copies.recordSave(state, r.name)
+		r.recordSave(s, created)
 		r.enablePolicy(ctx)
 	}
 	return err
 }
 
-// prepareSave returns a save of the handle's version. Its ID is derived from the content, so the save is recognized if the
+// prepareSave returns a save of the state's version. Its ID is derived from the content, so the save is recognized if the
 // program retries it after ErrUnknownOutcome.
 func (r *Room) prepareSave(ctx context.Context, state any) (*save, error) {
-	s, err := r.newSave(r.loaded, state)
+	stateUse, base := r.recognize(state)
+	s, err := r.newSave(base, state)
 	if err != nil {
 		return nil, err
 	}
-	sum := sha256.Sum256(append([]byte(r.id+s.IfMatch), s.State...))
-	s.TxID = hex.EncodeToString(sum[:16])
-	return s, r.readyToWrite(ctx)
+	sum := sha256.Sum256(append([]byte(stateUse.origin.id+s.IfMatch), s.State...))
+	s.TxID, s.use = hex.EncodeToString(sum[:16]), stateUse
+	if base.unseen != nil && base.unseen.stateType == indirectType(state) {
+		if err = base.unseen.addTo(s, state); err != nil {
+			return nil, err
+		}
+	}
+	return s, r.readyToWrite(ctx, base)
 }
 
 func (r *Room) newSave(base revision, state any) (*save, error) {
@@ -271,6 +358,11 @@ func (s *save) put(ctx context.Context) (revision, error) {
 // findEarlierAttempt returns the version that an earlier attempt of a rejected save created, or an error if there is none.
 // Any save may have been sent twice, because proxies also retry requests.
 func (s *save) findEarlierAttempt(ctx context.Context, rejection error) (revision, error) {
+	if s.use.origin != nil && asRefused(rejection).Code == "precondition_failed" {
+		s.room.mutex.Lock()
+		s.use.origin.isRefused, s.use.origin.isRenewed, s.use.origin.refusedIn = true, false, s.use.goroutine
+		s.room.mutex.Unlock()
+	}
 	if err := asOutdated(rejection); err != ErrConflict {
 		return revision{}, err
 	}
@@ -302,65 +394,162 @@ func (r *Room) enablePolicy(ctx context.Context) {
 	}
 }
 
-var hasWarnedOfSharedHandle atomic.Bool
-
-// loadedCopies detects that two objects that a handle loaded at one version are both saved, so that one overwrites the
-// other.
-type loadedCopies struct {
-	mutex  sync.Mutex
-	copies []loadedCopy // oldest first
-}
-
-type loadedCopy struct {
-	address         uintptr // not a pointer, which would keep the state in memory
-	goroutine, etag string
-	isSaved         bool
-}
-
-func (l *loadedCopies) recordLoad(state any, etag string) {
-	loaded := loadedCopy{address: addressOf(state), goroutine: goroutineID(), etag: etag}
-	l.mutex.Lock()
-	defer l.mutex.Unlock()
-	if len(l.copies) == loadedCopiesMax {
-		l.copies = l.copies[1:]
+func (r *Room) recordLoad(state any, current revision) {
+	load := newUse(state)
+	load.origin = &origin{id: randomID()}
+	r.mutex.Lock()
+	defer r.mutex.Unlock()
+	if earlier := r.loaded.unseen; earlier != nil && current.unseen != nil && bytes.Equal(earlier.text, current.unseen.text) {
+		current.unseen.text = earlier.text // the loads of one version share it
 	}
-	l.copies = append(l.copies, loaded)
-}
-
-// recordSave recognizes a pointer by its address. A state that is passed by value is taken to be the last one that the
-// calling goroutine has loaded.
-func (l *loadedCopies) recordSave(state any, name string) {
-	address := addressOf(state)
-	goroutine := ""
-	if address == 0 {
-		goroutine = goroutineID()
+	for _, earlier := range r.uses {
+		refused := earlier.origin
+		if refused.isRefused && refused.refusedIn == load.goroutine { // the copies of this load are then copies of the refused state too
+			load.origin, refused.refusedIn = refused, 0
+			refused.revision, refused.isRenewed = current, true
+		} else if refused.isRefused && !refused.isRenewed && refused.etag != current.etag {
+			refused.revision, refused.isRenewed = current, true
+		}
+		load.isRetry = load.isRetry || (earlier.goroutine == load.goroutine && earlier.origin.isRefused)
 	}
-	l.mutex.Lock()
-	defer l.mutex.Unlock()
-	var saved *loadedCopy
-	for i, loaded := range l.copies {
-		if address != 0 && loaded.address == address || loaded.goroutine == goroutine {
-			saved = &l.copies[i]
+	for _, earlier := range r.uses {
+		if load.pointer != nil && earlier.pointer == load.pointer {
+			load.origin = earlier.origin
 		}
 	}
-	if saved == nil || saved.isSaved {
-		return
+	if r.latest == nil || r.latest.etag != current.etag {
+		r.latest = load.origin
 	}
-	for _, other := range l.copies {
-		if other.isSaved && other.etag == saved.etag && !hasWarnedOfSharedHandle.Swap(true) {
-			log.Printf("lastgood: warning: two objects that were loaded at one version of room %q have both been saved, "+
-				"so the changes of one are lost. Use Change, or a separate handle for each request.", name)
-		}
-	}
-	saved.isSaved = true
+	r.remember(load, current)
 }
 
-// addressOf returns 0 unless state is a pointer.
-func addressOf(state any) uintptr {
+func (r *Room) recordSave(s *save, created revision) {
+	created.unseen = s.unseen
+	r.mutex.Lock()
+	defer r.mutex.Unlock()
+	r.latest = s.use.origin
+	r.remember(s.use, created)
+}
+
+// remember requires the mutex.
+func (r *Room) remember(newest use, version revision) {
+	r.loaded = version
+	*newest.origin = origin{revision: version, id: newest.origin.id}
+	r.addUse(newest)
+}
+
+// addUse requires the mutex. It spares the latest state, so that other loads do not displace an autosave loop.
+func (r *Room) addUse(newest use) {
+	var uses []use
+	for _, earlier := range r.uses {
+		if earlier.address == newest.address {
+			earlier.address, earlier.pointer = 0, nil
+		}
+		if earlier.goroutine == newest.goroutine {
+			earlier.goroutine = 0
+		}
+		if earlier.origin.isBefore(r.loaded) { // it can no longer be saved
+			earlier.origin.unseen = nil
+		}
+		if earlier.address != 0 || earlier.goroutine != 0 {
+			uses = append(uses, earlier)
+		}
+	}
+	uses = append(uses, newest)
+	for i := 0; i < len(uses)-keptStatesMax; i++ {
+		if old := &uses[i]; old.pointer != nil && old.origin != r.latest {
+			old.pointer, old.origin.unseen = nil, old.origin.unseen.withoutMarks()
+		}
+	}
+	if len(uses) > rememberedUsesMax {
+		i := 0
+		for i < rememberedUsesMax/2 && uses[i].origin == r.latest {
+			i++
+		}
+		r.forgotten.add(uses[i])
+		uses = append(uses[:i], uses[i+1:]...)
+	}
+	r.uses = uses
+}
+
+func (f *forgottenUses) add(old use) {
+	if f.origin == nil {
+		f.origin = old.origin
+	} else if f.origin != old.origin {
+		// Any outdated version would do, but only a recent one still has the history that findEarlierAttempt reads.
+		oldest := f.origin.revision
+		if old.origin.isBefore(f.last) {
+			oldest = old.origin.revision
+		} else if f.last.isBefore(old.origin.revision) {
+			oldest = f.last
+		}
+		f.origin = &origin{revision: oldest}
+	}
+	f.last = old.origin.revision
+	f.hasPointer = f.hasPointer || old.address != 0
+	if f.goroutines == nil {
+		f.goroutines = map[uint64]uint64{}
+	}
+	f.goroutines[old.goroutine/64] |= 1 << (old.goroutine % 64)
+	if newestWord := old.goroutine / 64; len(f.goroutines) > 2*goroutineWords && newestWord > f.firstWord+goroutineWords {
+		f.firstWord = newestWord - goroutineWords
+		for word := range f.goroutines {
+			if word < f.firstWord {
+				delete(f.goroutines, word)
+			}
+		}
+	}
+}
+
+func (f *forgottenUses) mayInclude(goroutine uint64) bool {
+	return goroutine/64 < f.firstWord || f.goroutines[goroutine/64]&(1<<(goroutine%64)) != 0
+}
+
+// recognize returns the use that a save of state is, and the version that it replaces.
+func (r *Room) recognize(state any) (use, revision) {
+	saved := newUse(state)
+	r.mutex.Lock()
+	defer r.mutex.Unlock()
+	if r.latest == nil { // the handle comes from a listing, or has not loaded
+		r.latest = &origin{id: r.id}
+	}
+	original := use{origin: r.latest}
+	for _, earlier := range r.uses {
+		// The address of a state that is not kept may be reused, which matters only if the program saves new pointers.
+		if saved.address != 0 && earlier.address == saved.address &&
+			(earlier.pointer == saved.pointer || (earlier.pointer == nil && !r.savesPointerCopies)) {
+			saved.origin = earlier.origin
+		}
+		if earlier.goroutine == saved.goroutine {
+			original = earlier
+		}
+	}
+	mayBeForgotten := (saved.address != 0 && r.forgotten.hasPointer && !r.savesPointerCopies) ||
+		(original.goroutine == 0 && r.forgotten.mayInclude(saved.goroutine))
+	switch {
+	case saved.origin != nil:
+	case mayBeForgotten && original.isRetry: // otherwise a loop that saves a new pointer each time would never end
+		saved.origin = original.origin
+	case mayBeForgotten && r.forgotten.origin != original.origin:
+		saved.origin = &origin{revision: r.forgotten.origin.revision, id: randomID()}
+		r.addUse(saved)
+	default:
+		r.savesPointerCopies = r.savesPointerCopies || saved.address != 0
+		original.goroutine, original.isRetry = saved.goroutine, false
+		saved = original
+	}
+	if saved.origin.etag == "" || r.loaded.LVC == 0 { // a new space has nothing to lose
+		return saved, r.loaded
+	}
+	return saved, saved.origin.revision
+}
+
+func newUse(state any) use {
+	goroutine, _ := strconv.ParseUint(goroutineID(), 10, 64)
 	if value := reflect.ValueOf(state); value.Kind() == reflect.Pointer {
-		return value.Pointer()
+		return use{address: value.Pointer(), pointer: state, goroutine: goroutine}
 	}
-	return 0
+	return use{goroutine: goroutine}
 }
 
 // Change zeroes *state, loads the room into it, calls modify and saves the result. After a conflict it starts again, so
@@ -416,6 +605,9 @@ func (c *Client) Change(ctx context.Context, rooms []*Room, states []any, modify
 			if saves[i], err = r.newSave(bases[i], states[i]); err != nil {
 				return err
 			}
+			if bases[i].unseen != nil {
+				bases[i].unseen.addTopLevelTo(saves[i])
+			}
 		}
 		if err = restoreUndeclared(loaded, saves, states); err != nil {
 			return err
@@ -452,7 +644,7 @@ func (c *Client) loadAll(ctx context.Context, rooms []*Room, bases []revision, s
 			return nil, err
 		}
 	}
-	return loadedObjects(rooms, texts, states)
+	return c.loadedObjects(rooms, bases, texts, states)
 }
 
 // saveAtomically also returns the room that caused a conflict, if there are several.
@@ -649,10 +841,9 @@ func (c *Client) SaveBatch(ctx context.Context, rooms []*Room, states []any) (fa
 			}
 		}
 	}
-	for i, s := range saves {
+	for _, s := range saves {
 		if s.err == nil {
-			s.room.loaded = s.created
-			s.room.copies.recordSave(states[i], s.Space)
+			s.room.recordSave(s, s.created)
 			s.room.enablePolicy(ctx)
 		}
 	}
@@ -730,9 +921,12 @@ func (l Listed) Decode(state any) error {
 	if l.State == nil {
 		return fmt.Errorf("lastgood: the listing has no state for room %q: the path is absent or the state exceeds 4 MiB", l.Space)
 	}
-	rounded, err := l.Room.client.decode(l.State, state)
+	rounded, unseen, err := l.Room.decodeForSave(l.State, state)
+	l.Room.mutex.Lock()
+	defer l.Room.mutex.Unlock()
 	if err == nil && !l.isPart && l.Room.loaded.etag == l.ETag {
 		l.Room.loaded.rounded = rounded
+		l.Room.loaded.unseen = unseen
 		l.Room.loaded.partial = false
 	}
 	return err
@@ -963,9 +1157,12 @@ func SpaceKey(name string) (key string, ok bool) {
 // Delete deletes the room if it still has the version that this handle loaded or saved last. Otherwise it returns
 // ErrRolledBack or ErrConflict. It succeeds if the room has already been deleted.
 func (r *Room) Delete(ctx context.Context) error {
-	err := r.readyToWrite(ctx)
+	r.mutex.Lock()
+	base := r.loaded
+	r.mutex.Unlock()
+	err := r.readyToWrite(ctx, base)
 	if err == nil {
-		_, err = r.client.call(ctx, request{method: "DELETE", path: r.path, ifMatch: r.loaded.etag, idempotencyKey: randomID()})
+		_, err = r.client.call(ctx, request{method: "DELETE", path: r.path, ifMatch: base.etag, idempotencyKey: randomID()})
 	}
 	if asRefused(err).Code == "not_found" {
 		return nil
@@ -1113,12 +1310,12 @@ func (r *Room) get(ctx context.Context, suffix string) (response, error) {
 	return r.client.call(ctx, request{method: "GET", path: r.path + suffix})
 }
 
-func (r *Room) readyToWrite(ctx context.Context) error {
-	if r.loaded.etag == "" {
+func (r *Room) readyToWrite(ctx context.Context, base revision) error {
+	if base.etag == "" {
 		return errors.New("lastgood: load the room before you save or delete it")
 	}
 	// The node rejects an older epoch. A newer one was loaded after the guard had been rolled back.
-	if epoch := r.client.guards.epoch(r.name); epoch != 0 && r.loaded.Epoch > epoch {
+	if epoch := r.client.guards.epoch(r.name); epoch != 0 && base.Epoch > epoch {
 		return ErrRolledBack
 	}
 	return r.awaitRollback(ctx)
@@ -1152,7 +1349,7 @@ type response struct {
 }
 
 func (r response) revision() (parsed revision, err error) {
-	// A compressing proxy adds W/, which nodes before 0.6 reject.
+	// A compressing proxy adds W/.
 	parsed.etag = strings.TrimPrefix(r.header.Get("ETag"), "W/")
 	parsed.Epoch = r.epoch()
 	parsed.LVC, err = strconv.ParseInt(r.header.Get("X-Lastgood-LVC"), 10, 64)
@@ -1429,13 +1626,13 @@ func randomBytes() []byte {
 	return random
 }
 
-// The rest of this file preserves the stored fields that the structs of a Change do not declare:
+// The rest of this file preserves the stored fields that the structs of a Change or Save do not declare:
 //
 // 1. loadedObjects records each loaded struct together with its undeclared fields.
 // 2. After modify, restoreUndeclared pairs each struct with its loaded original, its partner. The evidence is a
 // pointer, the addresses of its strings, an ID, its content or its position.
-// 3. If firstAmbiguous finds a doubt that affects undeclared fields, nothing is saved.
-// 4. Otherwise, insertUndeclared copies the fields of each partner into the new JSON.
+// 3. If findAmbiguous finds a doubt that affects undeclared fields, Change saves nothing, and Save drops them.
+// 4. insertUndeclared copies the fields of each partner into the new JSON.
 
 // object is a struct within the states of a Change, either as it was loaded or as modify has left it.
 type object struct {
@@ -1450,6 +1647,9 @@ type object struct {
 	previous, next *object // the neighbors in that slice
 	children       []*object
 	endOffset      int64 // the offset of the closing brace in the JSON
+
+	itemAddress  unsafe.Pointer // of the slice element; it is only compared
+	savedContent string         // replaces the content in memory, which a Save must not read
 
 	content      string            // the JSON of the declared fields
 	fields       map[string]string // the same by name, without false and null
@@ -1538,6 +1738,9 @@ func (s *objectScanner) scan(value reflect.Value, parent *object, position objec
 
 func (s *objectScanner) scanStruct(parent, o *object) (err error) {
 	o.parent = parent
+	if o.inSlice && o.value.CanAddr() {
+		o.itemAddress = o.value.Addr().UnsafePointer()
+	}
 	if last := len(parent.children) - 1; last >= 0 && o.inSlice && parent.children[last].container() == o.container() {
 		o.previous = parent.children[last]
 		parent.children[last].next = o
@@ -1674,19 +1877,25 @@ func mapEntry(items reflect.Value, name string) (key, item reflect.Value) {
 	return key, item
 }
 
-// loadedObjects returns the structs of each freshly loaded state, or nil if they declare all stored fields.
-func loadedObjects(rooms []*Room, texts [][]byte, states []any) (loaded [][]*object, err error) {
-	declaresAll := true
+// loadedObjects returns the structs of each freshly loaded state, or nil if only the states themselves have
+// undeclared fields. It then records those fields in bases.
+func (c *Client) loadedObjects(rooms []*Room, bases []revision, texts [][]byte, states []any) (loaded [][]*object, err error) {
+	needsPairing := false
 	for i, text := range texts {
 		strict := json.NewDecoder(bytes.NewReader(text))
 		strict.DisallowUnknownFields()
-		declaresAll = declaresAll && strict.Decode(reflect.New(reflect.TypeOf(states[i]).Elem()).Interface()) == nil
+		stateType := reflect.TypeOf(states[i]).Elem()
+		if strictErr := strict.Decode(reflect.New(stateType).Interface()); strictErr != nil {
+			bases[i].unseen = c.topLevelFields(text, stateType, strictErr)
+			needsPairing = needsPairing || bases[i].unseen == nil
+		}
 	}
-	if declaresAll {
+	if !needsPairing {
 		return nil, nil
 	}
 	loaded = make([][]*object, len(rooms))
 	for i := 0; i < len(rooms) && err == nil; i++ {
+		bases[i].unseen = nil
 		loaded[i], err = scanObjects(rooms[i].name, texts[i], states[i], true)
 	}
 	return loaded, err
@@ -1694,12 +1903,27 @@ func loadedObjects(rooms []*Room, texts [][]byte, states []any) (loaded [][]*obj
 
 // restoreUndeclared adds the undeclared fields of the loaded structs to the saves, wherever modify has moved them.
 func restoreUndeclared(loaded [][]*object, saves []*save, states []any) (err error) {
-	var before, after []*object
 	modified := make([][]*object, len(loaded))
 	for i := range loaded {
 		if modified[i], err = scanObjects(saves[i].Space, saves[i].State, states[i], false); err != nil {
 			return err
 		}
+	}
+	if doubtful := pairObjects(loaded, modified); doubtful != nil {
+		return fmt.Errorf("%w: cannot tell what became of %s; %s", ErrAmbiguous, doubtful[0].path, ambiguityAdvice)
+	}
+	for i := range modified {
+		saves[i].State = insertUndeclared(saves[i].State, modified[i][1:])
+	}
+	return nil
+}
+
+const ambiguityAdvice = "declare its fields, give it an id, or modify it through a pointer"
+
+// pairObjects finds the partners among the results of scanObjects, and returns the result of findAmbiguous.
+func pairObjects(loaded, modified [][]*object) []*object {
+	var before, after []*object
+	for i := range loaded {
 		before = append(before, loaded[i][1:]...)
 		after = append(after, modified[i][1:]...)
 	}
@@ -1710,13 +1934,303 @@ func restoreUndeclared(loaded [][]*object, saves []*save, states []any) (err err
 	pairBy(before, after, byID)
 	pairBy(before, after, byContent)
 	markEvicted(before)
-	if doubtful := firstAmbiguous(before, after); doubtful != nil {
-		return fmt.Errorf("%w: cannot tell what became of %s; declare its fields, give it an id, or modify it through a pointer", ErrAmbiguous, doubtful.path)
+	return findAmbiguous(before, after)
+}
+
+// unseenFields describes a state with undeclared fields, as it was loaded or last saved. It is never modified. Its
+// structs are many times larger than its text, so they are scanned only for a save.
+type unseenFields struct {
+	stateType reflect.Type
+	text      []byte
+	marks     []mark    // nil if the handle no longer keeps the state
+	objects   []*object // replaces the marks if decoding the text would not reproduce the structs
+	topLevel  string    // `"name":value,...`; replaces the text and the marks if no nested struct has undeclared fields
+}
+
+// topLevelFields returns nil unless the state is a struct that has all the undeclared fields itself, so that its nested
+// structs need no pairing. strictErr reports the first undeclared field, which saves a decoding if that one is nested.
+func (c *Client) topLevelFields(text []byte, stateType reflect.Type, strictErr error) *unseenFields {
+	if stateType.Kind() != reflect.Struct || hasOwnJSON(stateType) {
+		return nil
 	}
-	for i := range modified {
-		saves[i].State = insertUndeclared(saves[i].State, modified[i][1:])
+	s := objectScanner{decoder: c.newDecoder(text), fields: map[reflect.Type][]reflect.StructField{}}
+	var declared, undeclared []string
+	hasReportedField := false
+	for _, _ = s.decoder.Token(); s.decoder.More(); {
+		key, _ := s.decoder.Token()
+		name, _ := json.Marshal(key)
+		var raw json.RawMessage
+		if s.decoder.Decode(&raw) != nil {
+			return nil
+		} else if s.field(stateType, fmt.Sprint(key)) != nil {
+			declared = append(declared, string(name)+":"+string(raw))
+		} else {
+			undeclared = append(undeclared, string(name)+":"+string(raw))
+			hasReportedField = hasReportedField || strings.HasSuffix(strictErr.Error(), fmt.Sprintf("%q", key))
+		}
+	}
+	if !hasReportedField {
+		return nil
+	}
+	strict := c.newDecoder([]byte("{" + strings.Join(declared, ",") + "}"))
+	strict.DisallowUnknownFields()
+	if fresh, err := decodeFresh(strict, stateType); fresh == nil || err != nil {
+		return nil
+	}
+	return &unseenFields{stateType: stateType, topLevel: strings.Join(undeclared, ",")}
+}
+
+func (u *unseenFields) addTopLevelTo(s *save) {
+	if end := len(s.State) - 1; s.State[end] == '}' { // a nil pointer is saved as null
+		outermost := &object{endOffset: int64(end), partner: &object{undeclared: []string{u.topLevel}}}
+		s.State, s.unseen = insertUndeclared(s.State, []*object{outermost}), u
+	}
+}
+
+// mark is the address of a struct or of one of its strings, which the text does not tell.
+type mark struct {
+	path    pathHash
+	address unsafe.Pointer
+}
+
+const pointerMark, itemMark = "\x00pointer", "\x00item" // suffixes of a struct's path
+
+// pathHash is the FNV-1a hash of a path within a state.
+type pathHash uint64
+
+const rootPath pathHash = 14695981039346656037
+
+func (h pathHash) add(suffix string) pathHash {
+	for i := 0; i < len(suffix); i++ {
+		h = (h ^ pathHash(suffix[i])) * 1099511628211
+	}
+	return h
+}
+
+// marker collects the marks of a state, with the paths that objectScanner gives its structs.
+type marker struct {
+	marks                []mark
+	isLoading            bool // gives each string an address of its own
+	fields               map[reflect.Type][]reflect.StructField
+	hasStructInInterface bool
+	depth                int
+}
+
+const markDepthMax = 10000 // as in encoding/json; a value that was not empty before Load may contain a cycle
+
+func markState(state any, isLoading bool) *marker {
+	m := &marker{marks: []mark{}, isLoading: isLoading, fields: map[reflect.Type][]reflect.StructField{}}
+	m.visit(reflect.ValueOf(state), rootPath, false, false)
+	return m
+}
+
+func (m *marker) visit(value reflect.Value, path pathHash, inSlice, inInterface bool) {
+	var pointer unsafe.Pointer
+	for ; value.Kind() == reflect.Pointer || value.Kind() == reflect.Interface; value = value.Elem() {
+		if value.Kind() == reflect.Interface {
+			inInterface = true
+		} else if value.Type().Elem().Size() > 0 {
+			pointer = value.UnsafePointer()
+		}
+	}
+	kind := value.Kind()
+	isContainer := kind == reflect.Struct || kind == reflect.Map || kind == reflect.Slice || kind == reflect.Array
+	if !isContainer || m.depth > markDepthMax || !value.CanInterface() || hasOwnJSON(value.Type()) {
+		return
+	}
+	m.depth++
+	switch kind {
+	case reflect.Struct:
+		m.hasStructInInterface = m.hasStructInInterface || inInterface
+		if pointer != nil {
+			m.marks = append(m.marks, mark{path.add(pointerMark), pointer})
+		}
+		if inSlice && value.CanAddr() {
+			m.marks = append(m.marks, mark{path.add(itemMark), value.Addr().UnsafePointer()})
+		}
+		m.visitFields(value, path)
+	case reflect.Map:
+		for _, key := range value.MapKeys() {
+			item := reflect.New(value.Type().Elem()).Elem()
+			item.Set(value.MapIndex(key))
+			m.visit(item, path.add("/").add(url.PathEscape(keyName(key))), inSlice, inInterface)
+			if m.isLoading {
+				value.SetMapIndex(key, item)
+			}
+		}
+	default:
+		for i := 0; i < value.Len(); i++ {
+			m.visit(value.Index(i), path.add("/").add(strconv.Itoa(i)), true, inInterface)
+		}
+	}
+	if m.depth <= markDepthMax { // otherwise the walk ends
+		m.depth--
+	}
+}
+
+func (m *marker) visitFields(value reflect.Value, path pathHash) {
+	if m.fields[value.Type()] == nil {
+		m.fields[value.Type()] = jsonFields(value.Type())
+	}
+	for _, field := range m.fields[value.Type()] {
+		inner, _ := value.FieldByIndexErr(field.Index)
+		fieldPath := path.add("/").add(field.Name)
+		if text := reflect.Indirect(inner); text.Kind() == reflect.String && text.Len() > 0 {
+			if m.isLoading && text.CanSet() {
+				text.SetString(strings.Clone(text.String()))
+			}
+			m.marks = append(m.marks, mark{fieldPath, unsafe.Pointer(stringAddress(text.String()))})
+		} else {
+			m.visit(inner, fieldPath, false, false)
+		}
+	}
+}
+
+// keyName returns the name that encoding/json gives a key of a map.
+func keyName(key reflect.Value) string {
+	marshaler, hasTextForm := key.Interface().(encoding.TextMarshaler)
+	switch {
+	case key.Kind() == reflect.String:
+	case hasTextForm:
+		name, _ := marshaler.MarshalText()
+		return string(name)
+	case key.CanInt():
+		return strconv.FormatInt(key.Int(), 10)
+	case key.CanUint():
+		return strconv.FormatUint(key.Uint(), 10)
+	}
+	return key.String()
+}
+
+// newUnseenFields returns nil if the state cannot be encoded, so that Save will fail anyway.
+func newUnseenFields(room string, text []byte, state any, isLoading, canDecodeFresh bool) *unseenFields {
+	if m := markState(state, isLoading); canDecodeFresh && !m.hasStructInInterface {
+		return &unseenFields{stateType: indirectType(state), text: text, marks: m.marks}
+	}
+	objects, err := scanObjects(room, text, state, isLoading)
+	if err != nil {
+		return nil
+	}
+	return &unseenFields{stateType: indirectType(state), objects: objects}
+}
+
+func (u *unseenFields) withoutMarks() *unseenFields {
+	if u == nil || u.marks == nil {
+		return u
+	}
+	return &unseenFields{stateType: u.stateType, text: u.text}
+}
+
+// scan returns structs that may be paired, without reading the state, which another goroutine may be modifying.
+func (u *unseenFields) scan(room *Room) ([]*object, error) {
+	if u.objects != nil {
+		return cloneObjects(u.objects), nil
+	}
+	fresh, err := decodeFresh(room.client.newDecoder(u.text), u.stateType)
+	if err != nil {
+		return nil, err
+	}
+	objects, err := scanObjects(room.name, u.text, fresh, true)
+	addresses := make(map[pathHash]unsafe.Pointer, len(u.marks))
+	for _, m := range u.marks {
+		addresses[m.path] = m.address
+	}
+	for _, o := range objects[1:] {
+		path := rootPath.add(o.path[len(room.name):])
+		o.itemAddress = addresses[path.add(itemMark)]
+		if pointer := addresses[path.add(pointerMark)]; pointer != nil {
+			o.pointer = reflect.NewAt(o.value.Type(), pointer).Interface()
+		}
+		for name := range o.addresses {
+			if address := addresses[path.add("/").add(name)]; address != nil {
+				o.addresses[name] = (*byte)(address)
+			}
+		}
+	}
+	return objects, err
+}
+
+// addTo adds the undeclared fields to a save. An ambiguity is no error, which would stop a program that has only
+// removed a field from a struct.
+func (u *unseenFields) addTo(s *save, state any) error {
+	if u.topLevel != "" {
+		u.addTopLevelTo(s)
+		return nil
+	}
+	modified, err := scanObjects(s.Space, s.State, state, false)
+	if err != nil {
+		return err
+	}
+	loaded, err := u.scan(s.room)
+	if err != nil || len(loaded) == 1 {
+		return err
+	}
+	savedItems := map[trait]string{}
+	for _, o := range modified[1:] {
+		savedItems[o.trait("", o.itemAddress)] = o.content
+	}
+	for _, o := range loaded[1:] {
+		if o.savedContent = savedItems[o.trait("", o.itemAddress)]; o.itemAddress == nil || o.savedContent == "" {
+			o.savedContent = o.content
+		}
+	}
+	if len(modified) > 1 && modified[1].localPath == "" { // the outermost struct keeps its fields even in a copy
+		loaded[1].pointer, modified[1].pointer = u, u
+	}
+	for _, doubtful := range pairObjects([][]*object{loaded}, [][]*object{modified}) {
+		if u.marks == nil && u.objects == nil {
+			return ErrConflict // after a new load, the marks may resolve the doubt
+		}
+		doubtful.dropUndeclared()
+	}
+	declaredBytes := len(s.State)
+	if s.State = insertUndeclared(s.State, modified[1:]); len(s.State) > declaredBytes {
+		s.unseen = newUnseenFields(s.Space, s.State, state, false, u.objects == nil)
 	}
 	return nil
+}
+
+var typesWithDroppedFields sync.Map
+
+// dropUndeclared also covers the structs that are recognized only as parts of o. It warns once for each type.
+func (o *object) dropUndeclared() {
+	if o.undeclared != nil {
+		if _, hasWarned := typesWithDroppedFields.LoadOrStore(o.value.Type(), true); !hasWarned {
+			log.Printf("lastgood: warning: Save drops the undeclared fields of %s, because it cannot tell what became "+
+				"of that struct; %s", o.path, ambiguityAdvice)
+		}
+	}
+	o.undeclared = nil
+	for _, child := range o.children {
+		if child.partner == nil || (child.pointer == nil && child.id == "") {
+			child.dropUndeclared()
+		}
+	}
+}
+
+// cloneObjects returns a copy that may be paired, because a save can fail and be repeated.
+func cloneObjects(objects []*object) []*object {
+	clones := make([]*object, len(objects))
+	cloneOf := map[*object]*object{}
+	for i, o := range objects {
+		clone := *o
+		clones[i], cloneOf[o] = &clone, &clone
+	}
+	for _, o := range clones { // parents precede their children
+		o.parent, o.previous, o.next, o.children = cloneOf[o.parent], cloneOf[o.previous], cloneOf[o.next], nil
+		if o.parent != nil {
+			o.parent.children = append(o.parent.children, o)
+		}
+	}
+	return clones
+}
+
+func indirectType(state any) reflect.Type {
+	stateType := reflect.TypeOf(state)
+	for stateType != nil && stateType.Kind() == reflect.Pointer {
+		stateType = stateType.Elem()
+	}
+	return stateType
 }
 
 // insertUndeclared returns the JSON with the undeclared fields of each struct's partner before its closing brace.
@@ -1759,10 +2273,10 @@ func byID(o *object) any      { return keyIf(o.id != "", o.id) }
 func byContent(o *object) any { return keyIf(o.pointer == nil, fmt.Sprint(o.content, o.addresses)) }
 
 func byIdentity(o *object) any {
-	if o.pointer != nil {
+	if o.pointer != nil || o.id != "" {
 		return o.pointer
 	}
-	return keyIf(o.id == "" && o.stringFields != "", fmt.Sprint(o.addresses))
+	return keyIf(o.stringFields != "", fmt.Sprint(o.addresses))
 }
 
 // container returns the local path of the enclosing slice or map, or "/" for a field.
@@ -1781,6 +2295,9 @@ func (o *object) isUnsettled() bool {
 
 // contentInMemory returns what is now in the slice element into which a struct was loaded.
 func (o *object) contentInMemory() string {
+	if o.savedContent != "" {
+		return o.savedContent
+	}
 	content, _ := json.Marshal(o.value.Interface())
 	return string(content)
 }
@@ -1798,12 +2315,22 @@ func (o *object) differences(other *object) int {
 	return count
 }
 
+func unpaired(objects []*object) (remaining []*object) {
+	for _, o := range objects {
+		if o.partner == nil {
+			remaining = append(remaining, o)
+		}
+	}
+	return remaining
+}
+
 // pairBy pairs the unpaired structs that have the same key, unless the choice among several would matter.
 func pairBy(before, after []*object, key func(*object) any) {
+	before, after = unpaired(before), unpaired(after)
 	group := func(objects []*object) map[trait][]*object {
 		groups := map[trait][]*object{}
 		for _, o := range objects {
-			if groupKey := o.trait("", key(o)); o.partner == nil && groupKey.value != nil {
+			if groupKey := o.trait("", key(o)); groupKey.value != nil {
 				groups[groupKey] = append(groups[groupKey], o)
 			}
 		}
@@ -1836,7 +2363,7 @@ func pairBy(before, after []*object, key func(*object) any) {
 
 // pairChildren pairs the structs within two versions of the same parent. A position in a slice is never sufficient.
 func pairChildren(before, after *object) {
-	if len(before.children) == 0 {
+	if len(unpaired(before.children)) == 0 {
 		return
 	}
 	successors := map[string]*object{}
@@ -2002,8 +2529,8 @@ func markEvicted(before []*object) {
 	}
 }
 
-// firstAmbiguous returns a loaded struct whose undeclared fields might be lost or end up in the wrong struct.
-func firstAmbiguous(before, after []*object) *object {
+// findAmbiguous returns the loaded structs whose undeclared fields might be lost or end up in the wrong struct.
+func findAmbiguous(before, after []*object) (doubtful []*object) {
 	addedTraits := map[trait]bool{}
 	pairedTraits := map[trait]bool{}
 	rewritten := map[trait][]*object{} // the unsettled structs, by their content and by each new value
@@ -2035,17 +2562,22 @@ func firstAmbiguous(before, after []*object) *object {
 		loadedAt[o.trait("", o.path)] = o
 	}
 	for _, o := range before {
-		if o.partner == nil && ((o.allUndeclared != "" && o.mayBeCopied(addedTraits, pairedTraits)) || o.mayBeNeighbor()) {
-			return o
-		}
-		if o.isDoubtful || (o.partner != nil && o.mayBeMistaken(loadedAt[o.trait("", o.partner.path)], pairedTraits)) {
-			return o
-		}
-		if o.isUnsettled() && !o.isEvicted && o.mayBeAssigned(rewritten) {
-			return o
+		switch {
+		case o.partner == nil && o.mayBeNeighbor():
+			doubtful = append(doubtful, o)
+			for _, neighbor := range []*object{o.previous, o.next} {
+				if neighbor != nil && neighbor.isAnonymous() {
+					doubtful = append(doubtful, neighbor)
+				}
+			}
+		case o.partner == nil && o.allUndeclared != "" && o.mayBeCopied(addedTraits, pairedTraits),
+			o.isDoubtful,
+			o.partner != nil && o.mayBeMistaken(loadedAt[o.trait("", o.partner.path)], pairedTraits),
+			o.isUnsettled() && !o.isEvicted && o.mayBeAssigned(rewritten):
+			doubtful = append(doubtful, o)
 		}
 	}
-	return nil
+	return doubtful
 }
 
 // mayBeAssigned reports whether a struct other than its partner may have been assigned the value of o.

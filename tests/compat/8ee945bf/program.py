@@ -23,7 +23,7 @@ async def main():
         assert await table.load() == {"bet": 5, "chat": ["hi"]}
         await store.rollback(to=result.undo)
         assert await table.load() == {"bet": -5, "chat": ["hi"]}
-        assert await table.load(at=good.id) == {"bet": 5, "chat": []}
+        assert await table.load(at=good) == {"bet": 5, "chat": []}
 
         assert (await store.delete_many(prefix=PREFIX)).deleted == [table.name]
     print("ok")
