@@ -3,7 +3,7 @@
 # The HTTP ports are published on LASTGOOD_HOST, which must be an address of this machine. Even the default, loopback,
 # needs authentication: other local users can reach it, and before Docker 28 so can hosts on the same network.
 x-node: &node
-  image: &image ${LASTGOOD_IMAGE:-lastgood:0.13.0}
+  image: &image ${LASTGOOD_IMAGE:-lastgood:0.14.0}
   networks: [lastgood]
   # Docker also restarts a node after a fatal error (exit status 2 or 70). The node exits again immediately, and Docker
   # increases the delay each time.

@@ -44,7 +44,7 @@ cp "$python_prefix/bin/$python" "$engine/usr/local/bin"
 find "$python_prefix/lib" -maxdepth 1 \( -name "$python" -o -name '*.so*' \) -exec cp -at "$engine/usr/local/lib" {} +
 tar -C "$engine" --exclude={site-packages,test} -rf "$engine/base.tar" usr/local
 docker import -c 'ENV PATH=/usr/local/bin:/usr/bin LD_LIBRARY_PATH=/usr/local/lib' "$engine/base.tar" lastgood-base >/dev/null
-docker build --quiet --network none --build-arg BASE=lastgood-base -t lastgood:0.13.0 .
+docker build --quiet --network none --build-arg BASE=lastgood-base -t lastgood:0.14.0 .
 
 .venv/bin/python -m pytest -q tests/system/operations/test_compose.py "$@"
 make compose-partition

@@ -2,7 +2,7 @@
 
     python -m lastgood_server.chaos.transfer_cuts.compose [--seconds 60]
 
-This requires root, Docker Engine, Compose and the image (docker build -t lastgood:0.13.0 .). If one is missing, the
+This requires root, Docker Engine, Compose and the image (docker build -t lastgood:0.14.0 .). If one is missing, the
 command reports it and exits with status 5. Firewall rules in the DOCKER-USER chain cut the transfer links in one
 direction, and count the bytes that they carry.
 """
@@ -34,7 +34,7 @@ from lastgood_server.tools.local_secrets import Secrets
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 PROJECT: Final = "lastgood-partition"
-IMAGE: Final = "lastgood:0.13.0"
+IMAGE: Final = "lastgood:0.14.0"
 NODE_URLS: Final = {f"n{number}": f"https://127.0.0.1:{7800 + number}" for number in (1, 2, 3)}
 SECRETS_DIRECTORY: Final = "/etc/lastgood/secrets"
 CREDENTIAL_FILES: Final = ("ca.pem", "admin.token")

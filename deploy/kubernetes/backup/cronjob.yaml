@@ -26,7 +26,7 @@ spec:
             seccompProfile: {type: RuntimeDefault}
           containers:
             - name: backup
-              image: lastgood:0.13.0
+              image: lastgood:0.14.0
               command: [lastgood, backup, run, $(REPOSITORY), --prefix, "", --keep-hourly, "48", --keep-daily, "30"]
               envFrom:
                 - configMapRef: {name: lastgood-client}

@@ -205,7 +205,7 @@ def test_policy_admits_only_verified_images(changed: dict[str, Any], refused: st
     env = cel.NewEnv(variables=variables, functions=functions)
     spec = yaml.safe_load((FOLDER / "policy/images.yaml").read_text())["spec"]
     data = {
-        "images": {"containers": [], "initContainers": []} | {place: ["lastgood:0.13.0"]},
+        "images": {"containers": [], "initContainers": []} | {place: ["lastgood:0.14.0"]},
         "attestors": {one["name"]: one["name"] for one in spec["attestors"]},
         "attestations": {one["name"]: one["name"] for one in spec["attestations"]},
     }

@@ -19,9 +19,9 @@ ROOT = Path(__file__).resolve().parents[3]
 TRANSCRIPT = r"""$ lastgood status
 Healthy: all 3 nodes are ready.
 NODE  ROLE      STATE  FREE      LAG  VERSION  HISTORY
-n1    follower  ready  49.8 GiB    0  0.13.0   complete
-n2    follower  ready  49.8 GiB    0  0.13.0   complete
-n3    leader    ready  49.8 GiB    0  0.13.0   complete
+n1    follower  ready  49.8 GiB    0  0.14.0   complete
+n2    follower  ready  49.8 GiB    0  0.14.0   complete
+n3    leader    ready  49.8 GiB    0  0.14.0   complete
 $ save
 {"lvc":1,"epoch":30,"etag":"\"30-30-1\"","tx_id":"45-0"}
 $ retry
