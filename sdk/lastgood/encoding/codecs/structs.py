@@ -8,8 +8,8 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from copy import copy
 from functools import cached_property
-from types import NoneType
-from typing import TYPE_CHECKING, Any, ClassVar, Final, Protocol, Union, get_args, get_origin
+from types import NoneType, UnionType
+from typing import Any, ClassVar, Final, Protocol, TypeAliasType, Union, _SpecialForm, get_args, get_origin
 
 import msgspec
 
@@ -24,9 +24,9 @@ from lastgood.encoding.classes.mirrors import MirrorBuilder, build_mirror, has_f
 from lastgood.encoding.classes.schema import FieldRenamer, describe_type, reject_bytes_fields
 from lastgood.encoding.frame import DamagedMemento, Incompatible, Kind, Memento, Unsavable, check_name_and_versions
 
-if TYPE_CHECKING:
-    from lastgood.encoding.codecs.state_types import TypeExpression
-
+# Type checkers cannot derive a result type from these, such as `A | B`. A class is deliberately not among them, so that
+# a function for the wrong class matches no overload.
+type TypeExpression = UnionType | _SpecialForm | TypeAliasType
 type DeferredChecks = list[Iterator[bool | None]]
 """Checks that the caller runs incrementally. Each yields None between its steps, and True if it succeeds."""
 DEFERRED_CHECK_BYTES_MIN: Final = 256 << 10  # checking a payload of this size takes milliseconds
@@ -149,7 +149,7 @@ class _TypedCodec[S](VersionedCodec):
 
     def __init__(
         self,
-        kind: "type[S] | TypeExpression",
+        kind: type[S] | TypeExpression,
         *,
         name: str | None = None,
         version: int,
