@@ -2,7 +2,7 @@
 // confirmed update together with its route, as in the SDK's `Routes.take_back`.
 //
 // A preview has the `body` of POST /v1/rollbacks, and the `report` of its dry run. In a report, `made` counts the spaces
-// that were created since the target moment, and `without` lists those that are skipped.
+// that were created since the target moment, `without` describes the skipped ones, and `skipped` has their reason codes.
 import { get, request, session } from "./session.js";
 import { pluralize } from "./format.js";
 import { withoutEffect } from "./confirmation.js";
@@ -25,7 +25,7 @@ export async function previewSelection(body, signal) {
   try {
     return await previewRollback(body, signal);
   } catch (problem) {
-    if (body.names || !/(name a prefix|has no snapshot '@[^']*')$/.test(problem.message)) throw problem;
+    if (body.names || !problem.overrides?.includes("names")) throw problem;
   }
   const { prefix = "", ...target } = body;
   const label = body.to.replace(/^@/, "");

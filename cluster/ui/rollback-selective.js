@@ -13,24 +13,24 @@ import { Details, FullRollbackCosts, SelectiveRollbackCosts, SnapshotTime, Verdi
 
 const SPACES_SHOWN = 20;
 const AUTHORS_SHOWN = 3;
-// Each is offered once a refusal, or the reason for a skipped space, has named its command-line option.
+// Each is offered once a refusal has named it, or a space was skipped for a reason that it overrides.
 const OVERRIDES = {
   keep_new: "Keep the spaces that were created since",
   force: "Delete the newer spaces, even though that cannot be undone",
   or_before: "Use the nearest earlier state that is retained",
   across_migrations: "Restore values from before a migration as they are",
 };
+const OVERRIDE_BY_SKIP_CODE = { earlier_state_only: "or_before", thinned_out: "or_before", other_migrations: "across_migrations" };
 const OPPOSITE_OVERRIDES = { keep_new: "force", force: "keep_new" };
 const compareNames = new Intl.Collator("en", { numeric: true }).compare;
 
 /** Says how many spaces match the condition or would change. */
-function summarizePreview({ seen, changed, spaces, without: skipped = [] }, { where, only, to }) {
-  const allHaveGoodState = changed > 0 && !skipped.length && !to;
+function summarizePreview({ seen, changed, spaces, skipped = {} }, { where, only, to }) {
+  const skippedNames = new Set(Object.keys(skipped));
+  const allHaveGoodState = changed > 0 && !skippedNames.size && !to;
   const goodStateNote = allHaveGoodState ? `; each has a good ${only ? "value" : "state"}` : "";
   // A space appears in both lists if only a part of its state is skipped.
-  const rolledBackNames = new Set(spaces.map((change) => change.space));
-  const entirelySkipped = skipped.filter((description) => !rolledBackNames.has(description.split(": ")[0]));
-  const matchCount = changed + entirelySkipped.length;
+  const matchCount = changed + skippedNames.difference(new Set(spaces.map((change) => change.space))).size;
   return `${formatCount(matchCount)} of ${pluralize(seen, "space")} ${where ? "match" : "would change"}${where ? goodStateNote : ""}.`;
 }
 
@@ -130,13 +130,14 @@ function Result({ result, body, previewReport, onClose }) {
     return html`<${ReversalDialog} entry=${{ what, spaces, undo: result.undo, only: result.only }} onClose=${onClose} />`;
   }
   // The request named only the previewed spaces, so its response lacks those that the preview had skipped.
-  const skipped = [...new Set([result, previewReport].flatMap((report) => report.without ?? []))];
+  const without = [...new Set([result, previewReport].flatMap((report) => report.without ?? []))];
+  const skipped = { ...previewReport.skipped, ...result.skipped };
   const { incomplete, notice } = previewReport;
   const { warnings } = result.warnings?.length ? result : previewReport;
   return html`<${Dialog} title="Roll back" onClose=${onClose}>
     <p class="good" role="status" id="taken-back">${summarizeResult(result, body)}</p>
     <${SnapshotTime} ...${result} />
-    <${Warnings} report=${{ incomplete, notice, ...result, warnings, without: skipped }} />
+    <${Warnings} report=${{ incomplete, notice, ...result, warnings, without, skipped }} />
     <footer>
       ${result.undo && html`<button type="button" id="undo" onClick=${() => setUndoing(true)}>Undo …</button>`}
       <button type="button" autofocus onClick=${onClose}>Close</button>
@@ -159,8 +160,9 @@ export function SelectiveRollbackDialog({ prefix = "", names, since = "", by = "
   const report = preview?.report;
   const isLocked = busy || confirmation.isOutcomeUnknown;
   const offeredOverrides = useRef(new Set()).current;
-  const messages = [problem?.message, ...report?.without ?? []].join(" ");
-  for (const name of Object.keys(OVERRIDES)) if (messages.includes(`--${name.replace("_", "-")}`)) offeredOverrides.add(name);
+  const skipCodes = Object.keys(report?.skipped_counts ?? {});
+  const namedOverrides = [...problem?.overrides ?? [], ...skipCodes.map((code) => OVERRIDE_BY_SKIP_CODE[code])];
+  for (const name of Object.keys(OVERRIDES)) if (namedOverrides.includes(name)) offeredOverrides.add(name);
   const period = useRef(suggestion?.period);
   const pinnedMoments = useRef(new Map()).current;  // by the entered text, so that `10m ago` means the same in each preview
   const authorListId = useId();

@@ -99,10 +99,9 @@ function summarizeDifferences({ fields, rows, pages_changed: pages }, info) {
 }
 
 function Preview({ report, info, isUndo }) {
-  const isUpperBound = report.advice?.includes("at most");  // this dry run has no field `at_most`
   return html`<div id="dry-run">
     <p class="verdict">${summarizeDifferences(report, info)}
-      <${DiscardedChanges} report=${{ writes: report.undone, authors: report.authors, at_most: isUpperBound }} isUndo=${isUndo} /></p>
+      <${DiscardedChanges} report=${{ writes: report.undone, authors: report.authors, at_most: report.at_most }} isUndo=${isUndo} /></p>
     <${Warnings} report=${report} />
     <${Details}>
       ${report.authors?.slice(0, NAMES_SHOWN).map((author) => html`

@@ -117,7 +117,8 @@ const OneSidedSaves = ({ saves, isComplete }) => html`
 
 /** `report` is the response to any rollback or dry run. */
 export function Warnings({ report }) {
-  const { one_sided: oneSided = [], writers = [], without: skipped = [], unknown_paths: unknownPaths, incomplete, notice } = report ?? {};
+  const { one_sided: oneSided = [], writers = [], without: skipped = [], skipped: codes = {}, unknown_paths: unknownPaths, incomplete,
+    notice } = report ?? {};
   const warnings = [
     ...(report?.warnings ?? []).filter((text) => !notice?.includes(text)),
     oneSided.length > 0 && html`<${OneSidedSaves} saves=${oneSided} isComplete=${report.one_sided_complete !== false} />`,
@@ -128,7 +129,7 @@ export function Warnings({ report }) {
     notice && notice[0].toUpperCase() + notice.slice(1),
     unknownPaths && `No state has a value to compare at ${unknownPaths.join(", ")}.`,
     incomplete && `${pluralize(incomplete, "space")} skipped because of a gap in the history.`,
-    ...skipped.slice(0, NAMES_SHOWN).map((name) => `Not rolled back: ${name.includes(": ") ? name : `${name}: it has no good state`}`),
+    ...skipped.slice(0, NAMES_SHOWN).map((line) => `Not rolled back: ${line}${Object.hasOwn(codes, line) ? ": it has no good state" : ""}`),
     skipped.length > NAMES_SHOWN && `and ${formatCount(skipped.length - NAMES_SHOWN)} more skipped`,
   ].filter(Boolean);
   return warnings.length > 0 && html`<ul class="warnings">${warnings.map((warning) => html`<li class="warning">${warning}</li>`)}</ul>`;

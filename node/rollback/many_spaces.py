@@ -36,6 +36,7 @@ from lastgood_server.node.log.levels import (
     DELETION_HISTORY,
     EXACT_BULK_UNDO,
     OWNER_INHERITANCE,
+    REFUSAL_FIELDS,
     SELECTIVE_ROLLBACK,
     SNAPSHOT_ORIGINS,
     UNDOABLE_DELETIONS,
@@ -55,6 +56,7 @@ from lastgood_server.node.rollback.planning import (
     BulkRollbackPlan,
     plan_rollback,
 )
+from lastgood_server.node.rollback.resolve import without_overrides
 from lastgood_server.node.snapshots.retention import expire_snapshot, trim_rings
 from lastgood_server.node.snapshots.take import ROLLBACK_PREPARATION_MS_MAX, snapshot_older_state
 from lastgood_server.node.state.registry import PREPARED_ROLLBACK_TTL, Registry
@@ -231,6 +233,8 @@ class BulkRollbacks:
         for plan in plan_rollback(registry, request):
             if plan is None:
                 yield None
+        if isinstance(plan, Refusal) and registry.level < REFUSAL_FIELDS:
+            plan = without_overrides(plan)
         if isinstance(plan, BulkRollbackPlan) and request.fence is not None:
             open_update = registry.updates.find_conflicting(request.fence, 0, NAME_HASH_LIMIT, 0)
             if open_update is not None:

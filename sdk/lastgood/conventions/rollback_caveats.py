@@ -1,7 +1,7 @@
 """Puts the costs and caveats of a rollback into words, so that every client shows the same ones."""
 
 from collections.abc import Iterable, Sequence
-from typing import Final
+from typing import Final, Literal
 
 from msgspec import UNSET
 from msgspec.structs import replace
@@ -9,25 +9,35 @@ from msgspec.structs import replace
 from lastgood.api.answers import ChangedBy, Overwritten, SpacesRolledBack
 from lastgood.conventions.moments import is_undo_label
 from lastgood.conventions.shortened_names import SHORTENED_NAMES_WARNING
-from lastgood.encoding.fields.migration_count import ROLLBACK_WARNING
+from lastgood.encoding.fields.migration_count import CROSSING_ADVICE
 from lastgood.errors import Conflict
 
 LISTED_NAMES_MAX: Final = 20
 RELABELLED_NAMES_MAX: Final = 100
-REASON_OUTSIDE_PERIOD: Final = "did not go from good to bad within the period"
-REASON_UNDO_UNKNOWN: Final = "the history no longer shows which values the rollback changed"
-_UNDO_UNKNOWN_PREFIX: Final = f"{REASON_UNDO_UNKNOWN} after "
+
+# docs/rollback-reference.md explains each code.
+type SkipCode = Literal[
+    "created_later", "deleted", "unchanged", "not_covered", "no_good_value", "outside_period", "unknown_author",
+    "not_retained", "earlier_state_only", "deleted_member", "ambiguous_item", "not_restorable", "missing_cluster",
+    "moved_item", "other_migrations", "thinned_out", "good_after_author", "unknown_undo",
+]  # fmt: skip
+# With these codes, a space keeps its damage because the rollback might have restored a wrong value.
+WITHHELD_CODES: Final[frozenset[SkipCode]] = frozenset(
+    {"moved_item", "other_migrations", "thinned_out", "good_after_author", "unknown_undo"}
+)
 
 
-def unknown_undo_reason(moment: str) -> str:
-    """Explains why an undo skips a space. `moment` refers to the state that the rollback replaced."""
-    return f"{_UNDO_UNKNOWN_PREFIX}{moment}"
+def migration_warning(result: SpacesRolledBack) -> str:
+    """Returns the warning that a node also puts at the end of `notice`, or nothing if no migration is crossed."""
+    if not (space := result.crosses_migration_in):
+        return ""
+    warning = f"Warning: this rollback crosses a migration, for example in {space}"
+    return f"{warning}: {CROSSING_ADVICE}. Use `lastgood repair`."
 
 
-def unknown_undos(result: SpacesRolledBack) -> dict[str, str]:
-    """Returns the spaces that an undo has skipped with `unknown_undo_reason`, each with the moment in that reason."""
-    entries = (entry.partition(f": {_UNDO_UNKNOWN_PREFIX}") for entry in result.without or ())
-    return {space: moment for space, _, moment in entries if moment}
+def unknown_paths_refusal(subject: str, paths: str) -> str:
+    hint = 'write paths as a/b; strings are not compared with numbers, so quote a stored decimal: "5.00"'
+    return f"{subject} has what the condition names: {paths} ({hint})"
 
 
 def has_unattributed_changes(authors: Iterable[Overwritten | ChangedBy], change_count: int) -> bool:
@@ -57,9 +67,8 @@ def with_caveats(result: SpacesRolledBack) -> SpacesRolledBack:
         if (result.by_others or result.after_period) and not is_undo:
             advice = _unrelated_changes_advice(result)
     warnings = _selection_warnings(result)
-    _, migration_warning, details = (result.notice or "").partition(ROLLBACK_WARNING)
-    if migration_warning:  # it also remains in `notice`, where older clients expect it
-        warnings.append(migration_warning + details)
+    if result.crosses_migration_in:
+        warnings.append(migration_warning(result))
     if is_undo and result.writes:
         if result.dry_run:
             verb = "may overwrite" if result.at_most else "would overwrite"
@@ -77,17 +86,17 @@ def with_caveats(result: SpacesRolledBack) -> SpacesRolledBack:
             f"The undo cannot restore {_count(len(result.lost), 'space')}, which the cluster has removed permanently: "
             f"{_list_names(result.lost)}."
         )
-    if skipped_spaces := unknown_undos(result):
+    if result.unknown_undos:
         warnings.append(
-            f"The rollback was not undone in {_list_names([*skipped_spaces])}. You can instead roll back all of "
-            f"{result.only} to the state before the rollback, but that also discards the later changes to it."
+            f"The rollback was not undone in {_list_names([*result.unknown_undos])}. You can instead roll back all "
+            f"of {result.only} to the state before the rollback, but that also discards the later changes to it."
         )
     if result.unexamined:
         warnings.append(
             f"The search did not examine {_count(result.unexamined, 'version')} after the period. A value may have "
             "recovered since, and become bad again legitimately."
         )
-    if any(REASON_OUTSIDE_PERIOD in entry for entry in result.without or ()):
+    if "outside_period" in result.skipped_counts:
         warnings.append(
             "A value that was already bad at the start of the period is not rolled back, but the incident may have "
             "made it worse. To correct such values, use `lastgood repair`."
@@ -132,7 +141,8 @@ def check_label(preview: SpacesRolledBack, *, shared_snapshot: bool) -> None:
             f"{preview.to} is the snapshot that was taken of all these spaces together at {preview.taken}, but there "
             f"are newer snapshots {preview.to} of {_list_names(preview.relabelled)}. To use the shared snapshot, add "
             "--shared-snapshot (shared_snapshot=True). To use the newest one of each space, pass --names (names=) "
-            "without --prefix"
+            "without --prefix",
+            extra={"overrides": ["shared_snapshot"]},
         )
 
 

@@ -141,3 +141,16 @@ def test_repair_under_a_used_name_gives_the_moments_for_resuming(user: User, sto
     assert store.get(name) == 410
     user.run("repair", f"{name}-2", *command, "--since", second_since)
     assert store.get(name) == 10
+
+
+def test_withheld_value_is_named_and_fails_the_command_among_many_new_spaces(user: User, store: Store) -> None:
+    store.put("hall-old", {"gold": 17, "migrations_applied": 1})
+    moment = now(store)
+    store.put("hall-old", {"gold": -1, "migrations_applied": 2})
+    for number in range(30):
+        store.put(f"hall-{number}", {"gold": 1})
+    command = "rollback", "--prefix", "hall-", "--to", moment, "--only", "gold"
+    for options in ([], ["--group-size", "10"]):
+        assert "might be wrong: hall-old" in user.run(*command, *options, code=1)
+    result = store.rollback(prefix="hall-", to=moment, only="gold")
+    assert result.skipped_counts == {"created_later": 30, "other_migrations": 1}

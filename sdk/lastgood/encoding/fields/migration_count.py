@@ -10,7 +10,6 @@ from lastgood.encoding.frame import Memento
 
 MIGRATION_COUNT_FIELD: Final = "migrations_applied"
 _ENCODED_FIELD: Final = MIGRATION_COUNT_FIELD.encode()
-ROLLBACK_WARNING: Final = "Warning: this rollback crosses a migration"
 CROSSING_ADVICE: Final = (
     f"{MIGRATION_COUNT_FIELD} differs between the moments. Restored values are migrated only if a repair also sets "
     "that number back, which runs all later steps again"
