@@ -38,7 +38,6 @@ REFERENCES_MAX: Final = 64  # per slot
 REMEDY: Final = (
     "start a node that has the page, or restore the affected data from a backup; all other data remains available"
 )
-MISS_ERROR_SUFFIX: Final = "does not have it"
 # A page is considered unobtainable once it reaches either of these two limits.
 UNANIMOUS_MISSES_MAX: Final = 3
 MISSES_MAX: Final = 20  # this takes a minute or two, and a peer that is offline for that long may never return
@@ -227,6 +226,7 @@ class PageRepairer:
             await asyncio.sleep(0)
         missing_pages = [page for page in batch if not self._release_if_unneeded(page)]
         errors: list[str] = []
+        miss_count = 0  # the peers that responded, but lack a page
         for peer in sorted(self._peers(), key=lambda peer: peer.id in self._unreachable_peers):
             if not missing_pages:
                 return
@@ -242,7 +242,8 @@ class PageRepairer:
                 page.slot: data for page, data in zip(missing_pages, contents, strict=True) if data is not None
             }
             if len(data_by_slot) < len(missing_pages):
-                errors.append(f"{peer.id} {MISS_ERROR_SUFFIX}")
+                errors.append(f"{peer.id} does not have it")
+                miss_count += 1
             if data_by_slot:
                 await self._restore(heap, data_by_slot, errors)
             repaired_pages = [
@@ -252,7 +253,7 @@ class PageRepairer:
                 self._record_success(page, peer.id)
                 missing_pages.remove(page)
         for page in missing_pages:
-            self._record_failure(page, errors)
+            self._record_failure(page, errors, miss_count)
 
     async def _restore(self, heap: Heap, data_by_slot: dict[int, bytes], errors: list[str]) -> None:
         """Writes the received pages. The heap removes each repaired slot from its set of corrupt slots."""
@@ -300,12 +301,11 @@ class PageRepairer:
         self._emit_event("page.repaired", **fields)
         self._release(page)
 
-    def _record_failure(self, page: CorruptPage, errors: list[str]) -> None:
+    def _record_failure(self, page: CorruptPage, errors: list[str], miss_count: int) -> None:
         page.failed_rounds += 1
-        miss_flags = [error.endswith(MISS_ERROR_SUFFIX) for error in errors]
-        if any(miss_flags):
+        if miss_count:
             page.misses += 1
-            if all(miss_flags):
+            if miss_count == len(errors):
                 page.unanimous_misses += 1
         page.last_error = f"no copy was found yet: {'; '.join(errors) or 'this node has no peers'}"
         is_power_of_two = page.failed_rounds & (page.failed_rounds - 1) == 0

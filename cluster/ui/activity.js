@@ -1,6 +1,6 @@
 // The "What happened" view: the history of the whole cluster, with buttons that reverse its entries.
 //
-// The entries come from GET /v1/history. In each, `what` is the title, `spaces` counts the affected spaces, and `named`
+// The entries come from GET /v1/history. In each, `what` is the description, `spaces` counts the affected spaces, and `named`
 // lists the first few. `state` is a key of STATE_LABELS.
 import { html, useEffect, useState } from "./html.js";
 import { get } from "./session.js";
@@ -81,7 +81,8 @@ function reversalsOf(entry, entries) {
     const isUndone = stillRepaired === 0 && runs[0] !== entry;
     return isUndone ? [] : [{ label: "Undo …", dialog: UndoRepair, name }];
   }
-  if (entry.kind !== "rollback" || !/ (was|were) rolled back$/.test(entry.what)) return [];
+  const isSeriesOfSingleRollbacks = entry.kind === "rollback" && entry.state === "back" && entry.event_seq === undefined;
+  if (!isSeriesOfSingleRollbacks) return [];
   const isInEffect = ({ space }) => isNewest(({ kind, named }) => kind === "rollback" && named.some((other) => other.space === space));
   return entry.named.filter(isInEffect).map(({ space, uid, back: snapshot }) =>
     ({ label: entry.spaces > 1 ? `Undo in ${space} …` : "Undo …", dialog: UndoSpace, space, uid, snapshot }));
@@ -89,12 +90,13 @@ function reversalsOf(entry, entries) {
 
 function HealthSummary({ cluster, openUpdateCount }) {
   const { kind, text, outage } = clusterHealth(cluster);
-  const summary = kind === "good" ? `The cluster is healthy: ${text} respond${cluster.nodes.length === 1 ? "s" : ""}`
-    : cluster.problem?.replace(/\.$/, "") ?? `Now: ${text}`;
+  const status = kind === "good" ? `The cluster is healthy: ${text} respond${cluster.nodes.length === 1 ? "s" : ""}` : `Now: ${text}`;
+  const updates = openUpdateCount ? `${pluralize(openUpdateCount, "update")} in progress` : "";
+  const summary = cluster.problem ? `${cluster.problem}${updates && ` ${updates}.`}` : `${status}${updates && `, ${updates}`}.`;
   const warnings = clusterWarnings(cluster);
   // An outage is reported at the top of every page.
   return (!outage || warnings.length > 0) && html`<div class=${`now ${kind}`} role="status">
-    ${!outage && `${summary}${openUpdateCount ? `, ${pluralize(openUpdateCount, "update")} in progress` : ""}.`}
+    ${!outage && summary}
     ${warnings.map((warning) => html`<p key=${warning}>${warning}</p>`)}</div>`;
 }
 

@@ -135,15 +135,4 @@ export function formatAuthor({ by, program, address }) {
   return by && origin ? `${by} (${origin})` : by || origin;
 }
 
-/** The title of a history entry. The API keeps an older wording for rollbacks because the SDK matches it. */
-export function activityTitle({ what, is_undo: isUndo }) {
-  const [, otherEffects] = /^0 spaces.* went back, and (.*)/.exec(what) ?? [];
-  if (otherEffects) {
-    const effects = otherEffects.replace("deleted were", "deleted")
-      .replace(/([\d,]+) deleted came back/, (_, count) => `restored ${count} deleted space${count === "1" ? "" : "s"}`);
-    return `${isUndo ? "an undo" : "a rollback"} ${effects}`;
-  }
-  const title = what.replace(" went back", " rolled back").replace(", and deleted were ", ", and deleted ")
-    .replace(" deleted came back", " restored");
-  return isUndo ? `undid the rollback of ${title.replace(/( was| were)? rolled back/, "")}` : title;
-}
+export const activityTitle = ({ title, what }) => title ?? what;

@@ -77,7 +77,7 @@ class TestCluster:
                 self.endpoints = list(json.loads(process.stdout)["ready"])
                 return
             # Another program may have taken a port since it was checked. A restart must keep its ports, however.
-            may_try_other_ports = not self._port_options and "in use" in process.stderr
+            may_try_other_ports = not self._port_options and not _are_free(port_options)
             if not may_try_other_ports or attempt + 1 == TRIES_MAX:
                 break
         raise RuntimeError(f"{shlex.join(self._command)} up failed ({process.returncode}): {process.stderr.strip()}")
@@ -130,16 +130,18 @@ def find_server(environ: Mapping[str, str]) -> list[str] | None:
 def _free_port_options() -> list[str]:
     """Returns the port options for `lastgood up`. Each begins a range of currently free ports, one for each node."""
     flags = ("--http-port", "--raft-port", "--bulk-port")
-    port_count = len(flags) * NODES
     rng = random.SystemRandom()
     while True:
-        first_port = rng.randrange(PORTS.start, PORTS.stop - port_count)
-        if all(map(_is_free, range(first_port, first_port + port_count))):
-            break
-    options = []
-    for index, flag in enumerate(flags):
-        options += [flag, str(first_port + index * NODES)]
-    return options
+        first_port = rng.randrange(PORTS.start, PORTS.stop - len(flags) * NODES)
+        options = []
+        for index, flag in enumerate(flags):
+            options += [flag, str(first_port + index * NODES)]
+        if _are_free(options):
+            return options
+
+
+def _are_free(port_options: list[str]) -> bool:
+    return all(_is_free(int(first_port) + offset) for first_port in port_options[1::2] for offset in range(NODES))
 
 
 def _is_free(port: int) -> bool:

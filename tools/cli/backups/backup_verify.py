@@ -26,7 +26,7 @@ class VerifyJob:
     def __init__(self, out: Output) -> None:
         self._out = out
         self._documents: list[dict[str, Any]] = []
-        self._problems: list[str] = []
+        self._problems: list[tuple[str, str]] = []  # the name of each corrupt object, and its problem
         self._is_intact = defaultdict[str, dict[str, bool]](dict)  # by backup ID, then by space
 
     async def check(self, repository: Repository, ref: tuple[str, str | None] | None) -> None:
@@ -117,7 +117,7 @@ class VerifyJob:
             )
         self._is_intact[object_id].setdefault(sys.intern(space or ""), is_intact)
         if not is_intact:
-            self._problems.append(f"{name}: {problem_text}")
+            self._problems.append((name, str(problem_text)))
         if problem_text:
             self._out.say(f"{name}: {problem_text}")
         elif not quiet_if_intact:
@@ -128,14 +128,14 @@ class VerifyJob:
         checked_count = sum(map(len, self._is_intact.values()))
         self._out.document(self._documents, lambda: None)
         if self._problems:
-            broken_run_count = sum(problem.startswith("runs/") for problem in self._problems)
+            broken_run_count = sum(name.startswith("runs/") for name, _ in self._problems)
             corrupt_backup_count = len(self._problems) - broken_run_count
             findings = []
             if corrupt_backup_count:
                 findings.append(f"{corrupt_backup_count} of {checked_count - broken_run_count} backups are damaged")
             if broken_run_count:
                 findings.append(f"{broken_run_count} runs cannot be restored")
-            click.echo(escape_controls(f"Error: {', '.join(findings)}: {self._problems[0]}"), err=True)
+            click.echo(escape_controls(f"Error: {', '.join(findings)}: {': '.join(self._problems[0])}"), err=True)
             click.echo("`lastgood backup create … --full` creates intact backups of the current data", err=True)
             raise SystemExit(EXIT_REFUSED)
         self._out.say(f"{checked_count} backups are good")

@@ -4,7 +4,8 @@ import asyncio
 import logging
 from typing import Final
 
-from lastgood.connection.stream import CLOSED_MESSAGE, Timing
+from lastgood.connection.calls import ClientClosed
+from lastgood.connection.stream import Timing
 from lastgood.errors import LastgoodError, RateLimited
 
 _log: Final = logging.getLogger("lastgood.watch")
@@ -42,5 +43,5 @@ class OutageLog:
 
     def on_failed_call(self, error: LastgoodError) -> None:
         """Records a call that the client has already retried until its timeout, or for `unreachable_s`."""
-        if not isinstance(error, RateLimited) and CLOSED_MESSAGE not in str(error):
+        if not isinstance(error, RateLimited | ClientClosed):
             self.on_failure(error, waited_s=min(self._timing.timeout_s, self._timing.unreachable_s))

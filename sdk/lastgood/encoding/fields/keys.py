@@ -5,7 +5,6 @@ from typing import Any, Final
 
 from lastgood.encoding.fields.fields import key_as_text
 
-KEY_CLASH: Final = "which JSON cannot distinguish; in Python, pass type=dict"  # ends each description
 _PARENT_TYPES: Final = frozenset({dict, list, tuple})
 
 
@@ -29,5 +28,6 @@ def _describe_clash(keys: dict[Any, Any]) -> str | None:
     keys_by_text: dict[str, Any] = {}
     for key in keys:
         if (other := keys_by_text.setdefault(key_as_text(key), key)) is not key:
-            return f"a map has the keys {other!r:.80} and {key!r:.80}, {KEY_CLASH}"
+            keys_text = f"{other!r:.80} and {key!r:.80}"
+            return f"a map has the keys {keys_text}, which JSON cannot distinguish; in Python, pass type=dict"
     return None
