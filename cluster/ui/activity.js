@@ -61,8 +61,6 @@ function EntryRow({ entry, deleted, now, reversals, onReverse }) {
 /** The title of a deletion changes as its series grows, and its row must keep the result of "Restore". */
 const rowKey = ({ began, kind, what, by, program, reason }) => `${began}${kind === "deletion" ? [by, program, reason] : what}`;
 
-const repairName = ({ kind, what }) => kind === "repair" && what.split(" ")[1];
-
 /** The ways to reverse an entry, each with a `label`, a `dialog` and its properties. `entries` are ordered newest first. */
 function reversalsOf(entry, entries) {
   const isNewest = (matches) => entries.find(matches) === entry;
@@ -74,9 +72,9 @@ function reversalsOf(entry, entries) {
   if (canReverseAll) {
     return entry.spaces > 0 ? [{ label: entry.undo ? "Undo …" : "Roll back …", dialog: ReversalDialog, entry }] : [];
   }
-  const name = repairName(entry);
-  if (name && isNewest((other) => repairName(other) === name && other.state === "done")) {
-    const runs = entries.filter((other) => repairName(other) === name);
+  const name = entry.repair;
+  if (name && isNewest((other) => other.repair === name && other.state === "done")) {
+    const runs = entries.filter((other) => other.repair === name);
     const stillRepaired = runs.reduce((sum, { state, spaces }) => sum + (state === "done" ? spaces : -spaces), 0);
     const isUndone = stillRepaired === 0 && runs[0] !== entry;
     return isUndone ? [] : [{ label: "Undo …", dialog: UndoRepair, name }];
