@@ -26,15 +26,6 @@ def common_prefix(names: Collection[str]) -> str:
     return next((first[:position] for position, char in enumerate(first) if char != last[position]), first)
 
 
-def snapshot_text(target: int | str) -> str:
-    """Formats a snapshot as its ID or as "@label". Any string that is not all digits is a label."""
-    if isinstance(target, int):
-        return str(target)
-    if not isinstance(target, str):
-        raise TypeError(f"{target!r:.80} is not a snapshot; pass an ID, a label or the result of snapshot()")
-    return target if target.isdigit() or target.startswith("@") else f"@{target}"
-
-
 def encode_program_name(name: str, chars_max: int) -> str:
     """Converts a program's name to the form that is stored with its changes.
 

@@ -10,14 +10,14 @@ import re
 from typing import Final
 
 from lastgood.api import requests
+from lastgood.api.moments import UNDO_LABEL_PREFIX
 from lastgood.conventions.fleet_map import FleetMap
 
 IDS_PER_CLUSTER: Final = 10**9  # the updates of cluster `b` start at 2,000,000,001; the first cluster keeps its IDs
 RECOVERY_ID_JUMP: Final = 1 << 40  # each `lastgood recover` adds this to the IDs of a cluster
 UPDATE_KEYS_PREFIX: Final = "fleet/update/"
 """Prefix of the keys that record updates over several clusters, and of those that mark their parts."""
-UPDATE_MOMENT_PREFIX: Final = "update:"
-UNDO_LABEL_PATTERN: Final = re.compile(r"(@before-rollback-)([a-z]?)([0-9]+)")
+UNDO_LABEL_PATTERN: Final = re.compile(rf"(@{UNDO_LABEL_PREFIX})([a-z]?)([0-9]+)")
 """Matches the undo label of a rollback in one cluster: its prefix, the optional cluster name, and its number."""
 
 

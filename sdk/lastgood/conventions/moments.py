@@ -1,22 +1,33 @@
-"""Parses and formats moments, such as `14:05`, `yesterday 18:00`, `5m ago`, a datetime or a timedelta.
+"""Converts the moments that users write, such as `good`, `version:3`, `14:05` or a timedelta, to `api/moments.py`.
 
-Nodes accept only times with a time zone. A string that could be either a time or a label is sent as `TEXT=TIME`. The
-node treats it as a label if the space has, or ever had, a snapshot with that label.
-
-A *numbered* moment is `snapshot:N` or `version:N`. These are valid labels too, and a label wins in the same way.
-They are resolved before a handler sees them, either by the SDK with `resolve_numbered` or by the node's HTTP layer.
+Nodes accept only times with a time zone, so the client resolves all others. Text that could be a label as well as a
+time or a number means the label if the space has, or ever had, a snapshot with that label.
 """
 
 import asyncio
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final, Protocol, cast
 
 from lastgood.api.answers import Snapshot, Written
 from lastgood.api.durations import parse_duration_ms
-from lastgood.api.names import is_label, snapshot_text
+from lastgood.api.moments import (
+    UPDATE_PREFIX,
+    AtDeletion,
+    AtLabel,
+    AtSnapshot,
+    AtTime,
+    AtVersion,
+    BeforeUpdate,
+    Live,
+    Moment,
+    is_undo,
+    parse_moment,
+)
+from lastgood.api.names import is_label
 from lastgood.api.requests import GetSnapshot, Request
 from lastgood.errors import BadRequest, NotFound
 
@@ -33,8 +44,18 @@ _RESEMBLES_MOMENT: Final = re.compile(
 )
 
 
-class SnapshotId(int):
-    """A number that is known to be the ID of a snapshot, and is therefore accepted as a moment."""
+@dataclass(frozen=True, slots=True)
+class Numbered:
+    """`snapshot:N` or `version:N`. The SDK, or the HTTP layer of a node, resolves it before a handler sees it."""
+
+    label: AtLabel
+    otherwise: AtSnapshot | AtVersion
+
+    def __str__(self) -> str:
+        return self.label.label
+
+
+type WrittenMoment = Moment | Numbered
 
 
 def is_number(moment: object) -> bool:
@@ -44,7 +65,7 @@ def is_number(moment: object) -> bool:
 
 def refuse_bare_number(moment: object) -> None:
     """Raises BadRequest for a number, because snapshots and versions are both counted from 1."""
-    if is_number(moment) and not isinstance(moment, SnapshotId):
+    if is_number(moment):
         raise BadRequest(
             f"the number {moment} is ambiguous as a moment; write 'version:{moment}' for that version, or "
             f"'snapshot:{moment}' for that snapshot"
@@ -137,40 +158,33 @@ def _localize(wall_time: datetime, now: datetime) -> datetime:
     return later if later <= now else earlier
 
 
-def numbered_target(text: str) -> str | None:
-    """Returns what a numbered moment means unless it is a label. Returns None for any other string.
-
-    >>> numbered_target("snapshot:2"), numbered_target("version:2"), numbered_target("@version:2")
-    ('2', 'lvc:2', None)
-    """
-    match = _NUMBERED.fullmatch(text)
+def parse_numbered(text: object) -> Numbered | None:
+    match = _NUMBERED.fullmatch(text) if isinstance(text, str) else None
     if match is None:
         return None
     snapshot_id, lvc = match.groups()
-    return snapshot_id or f"lvc:{lvc}"
+    return Numbered(AtLabel(match[0]), AtSnapshot(int(snapshot_id)) if snapshot_id else AtVersion(int(lvc)))
 
 
-async def resolve_numbered(cluster: RequestSender, space: str, text: str) -> str:
-    """Converts a numbered moment into the form of the wire protocol. Other text is returned unchanged."""
-    target = numbered_target(text)
-    if target is None:
-        return text
-    label = f"@{text}"
+async def resolve_numbered(cluster: RequestSender, space: str, moment: WrittenMoment) -> Moment:
+    """Decides between the label and the number. Any other moment is returned unchanged."""
+    if not isinstance(moment, Numbered):
+        return moment
     try:
-        await cluster.ask(GetSnapshot(space=space, snapshot=label))
+        await cluster.ask(GetSnapshot(space=space, snapshot=str(moment.label)))
     except NotFound as error:
         # The request for a removed label must fail, instead of selecting an unrelated state.
-        return label if error.extra.get("removed") else target
-    return label
+        return moment.label if error.extra.get("removed") else moment.otherwise
+    return moment.label
 
 
 @contextmanager
-def explain_numbered_across_spaces(moment: object) -> Iterator[None]:
+def explain_numbered_across_spaces(as_typed: object, sent_text: object) -> Iterator[None]:
     """Explains why a request for several spaces has looked for a numbered moment among their labels."""
     try:
         yield
     except NotFound as error:
-        if isinstance(moment, str) and numbered_target(moment) and f"'@{moment}'" in error.detail:
+        if (numbered := parse_numbered(as_typed)) and sent_text == str(numbered.label):
             error.detail += "; each space counts its own versions and snapshots, so specify a label or a time"
         raise
 
@@ -189,30 +203,67 @@ def is_bare_label(text: str) -> bool:
     return not _RESEMBLES_MOMENT.match(time) and parse_time_expression(time, datetime.now(UTC)) is None
 
 
-def moment_text(moment: int | str | datetime | timedelta | Written, now: datetime | None = None) -> str:
-    """Formats a moment for a request: a snapshot ID, `@label`, `lvc:N`, `update:LABEL`, a numbered moment or a time.
+def parse_snapshot(target: int | str | AtSnapshot) -> AtSnapshot | AtLabel:
+    """Parses an argument that can only be a snapshot. A number is its ID, and any other text is its label."""
+    if isinstance(target, AtSnapshot):
+        return target
+    if is_number(target):
+        return AtSnapshot(int(target))
+    if not isinstance(target, str):
+        raise TypeError(f"{target!r:.80} is not a snapshot; pass an ID, a label or the result of snapshot()")
+    return AtLabel(target.removeprefix("@"))
 
-    `now` is the current time on the cluster's clock; see `Store.moment_text`. It defaults to the local time, which is
-    sufficient to distinguish times from labels. Raises BadRequest for a bare number, and as `parse_time_expression`
-    does.
+
+def to_moment(
+    moment: WrittenMoment | Written | int | str | datetime | timedelta, now: datetime | None = None
+) -> WrittenMoment:
+    """Converts what a user has passed as a moment. Text that is no other kind of moment is a label.
+
+    `now` is the current time on the cluster's clock. It defaults to the local time, which is sufficient to distinguish
+    times from labels. Raises BadRequest for a bare number, and as `parse_time_expression` does.
     """
     refuse_bare_number(moment)
     now = now or datetime.now().astimezone()
-    if isinstance(moment, timedelta):
-        return time_text(now - moment)
-    if isinstance(moment, datetime):
-        return time_text(moment)
-    if isinstance(moment, Written):
-        return f"lvc:{moment.lvc}"
-    if not isinstance(moment, str):
-        return snapshot_text(moment)
-    if moment.startswith("update:") or numbered_target(moment) or re.fullmatch(r"lvc:[0-9]{1,19}", moment):
-        return moment
-    label, _, time = moment.rpartition("=")
-    if parse_time_expression(label, now) is not None and parse_time_expression(time, now) is not None:
-        return moment  # it already has the form `TEXT=TIME`
-    parsed_time = parse_time_expression(moment, now)
-    return snapshot_text(moment) if parsed_time is None else f"{moment}={time_text(parsed_time)}"
+    match moment:
+        case timedelta():
+            return AtTime.of(now - moment)
+        case datetime():
+            return AtTime.of(moment)
+        case Written():
+            return AtVersion(moment.lvc)
+        case str():
+            return parse_numbered(moment) or _parse_text(moment, now)
+        case Live() | AtVersion() | AtLabel() | BeforeUpdate() | AtTime() | AtDeletion() | Numbered():
+            return moment
+    return parse_snapshot(moment)
+
+
+def _parse_text(text: str, now: datetime) -> Moment:
+    if text.startswith(UPDATE_PREFIX):
+        return BeforeUpdate(text.removeprefix(UPDATE_PREFIX))
+    match parse_moment(text):
+        case AtVersion() as version:
+            return version
+        case AtTime(unless=AtLabel(label)) as resolved if parse_time_expression(label, now):
+            return resolved  # a result of `Store.moment_text`
+    time = parse_time_expression(text, now)
+    return parse_snapshot(text) if time is None else AtTime.of(time, unless=AtLabel(text))
+
+
+def user_text(moment: Moment) -> str:
+    """Formats a moment as users write it. A label has no `@`, unless it would then be ambiguous.
+
+    >>> [user_text(moment) for moment in (AtVersion(3), AtSnapshot(3), AtLabel("good"), AtLabel("14:05"))]
+    ['version:3', 'snapshot:3', 'good', '@14:05']
+    """
+    match moment:
+        case AtVersion(lvc):
+            return f"version:{lvc}"
+        case AtSnapshot(snapshot_id):
+            return f"snapshot:{snapshot_id}"
+        case AtLabel(label) if is_bare_label(label):
+            return label
+    return str(moment)
 
 
 def record_space(saved: Written, space: str, uid: int) -> None:
@@ -237,7 +288,12 @@ def check_space(saved: Written, space: str | None, uid: int | None = None) -> No
 
 def is_undo_label(moment: object) -> bool:
     """Returns whether a moment is the label, with or without its `@`, that undoes a rollback of many spaces."""
-    return isinstance(moment, str) and moment.removeprefix("@").startswith("before-rollback-")
+    return isinstance(moment, str) and is_undo(parse_snapshot(moment))
+
+
+def undoes_groups(text: str | None) -> bool:
+    """Returns whether the text of a moment is the label that undoes a rollback in groups."""
+    return isinstance(label := parse_moment(text), AtLabel) and label.undoes_groups
 
 
 def uid_of_moment(moment: object) -> int | None:
@@ -248,18 +304,8 @@ def uid_of_moment(moment: object) -> int | None:
     return moment.uid if isinstance(moment, Snapshot) else None
 
 
-def is_snapshot_text(text: str) -> bool:
-    """Returns whether a result of `moment_text` is a snapshot's ID or label."""
-    return text.isdigit() or text.startswith("@")
-
-
-def time_text(moment: datetime) -> str:
-    """Formats a time for a request, in UTC and with milliseconds."""
-    return f"{moment.astimezone(UTC):%Y-%m-%dT%H:%M:%S}.{moment.microsecond // 1000:03d}Z"
-
-
 SnapshotLike = Snapshot | int | str
-MomentLike = SnapshotLike | Written | datetime | timedelta
+MomentLike = SnapshotLike | Written | datetime | timedelta | WrittenMoment
 """A label, "snapshot:N", "version:N", "update:LABEL", a time such as "14:05", or the result of a snapshot or save."""
 
 

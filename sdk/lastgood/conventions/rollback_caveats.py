@@ -61,7 +61,7 @@ def preview_advice(count: int, *, at_most: bool = False, deleted_count: int = 0,
 def with_caveats(result: SpacesRolledBack) -> SpacesRolledBack:
     """Derives `advice` and `warnings` from the other fields of a result."""
     advice = ""
-    is_undo = bool(result.overwritten) or (result.to or "").startswith("@before-rollback-")
+    is_undo = bool(result.overwritten) or is_undo_label(result.to)
     if result.dry_run and (result.changed or result.made or result.writes):
         advice = preview_advice(result.writes, at_most=bool(result.at_most), deleted_count=result.made, is_undo=is_undo)
         if (result.by_others or result.after_period) and not is_undo:

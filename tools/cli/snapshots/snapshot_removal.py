@@ -11,6 +11,7 @@ import click
 import msgspec
 
 import lastgood
+from lastgood.api.moments import AtLabel
 from lastgood.connection.calls import none_if_not_found
 from lastgood_server.tools.cli.client import EXIT_NO_RESPONSE, EXIT_REFUSED, Client, Failure, failure_with_notes
 from lastgood_server.tools.cli.output import format_count, warn
@@ -112,7 +113,7 @@ def _run(client: Client, selection: Selection, report: Report, step: Step, verb:
 
     down_clusters = client.run(process_all, status_message="going through the snapshots")
     if isinstance(selection, Labelled) and not report.matched and not down_clusters:
-        label = client.out.moment(f"@{selection.label}")
+        label = client.out.moment(str(AtLabel(selection.label)))
         detail = f"no space that begins with {selection.prefix!r} has a snapshot '{label}'"
         raise Failure(detail, code="not_found")
     report.protected.sort(key=lambda snapshot: (snapshot.space, snapshot.id))

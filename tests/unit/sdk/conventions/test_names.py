@@ -8,7 +8,7 @@ import pytest
 
 import lastgood
 from lastgood.api.names import common_prefix, encode_program_name
-from lastgood.conventions.moments import moment_text, parse_time_expression
+from lastgood.conventions.moments import parse_time_expression, to_moment
 
 
 @pytest.fixture(autouse=True)
@@ -61,8 +61,8 @@ def test_different_names_of_programs_stay_different_in_ascii() -> None:
 
 
 def test_formatting_a_moment_twice_keeps_its_label_and_time() -> None:
-    text = moment_text("1s ago")
-    assert text.startswith("1s ago=") and moment_text(text) == text
+    text = str(to_moment("1s ago"))
+    assert text.startswith("1s ago=") and str(to_moment(text)) == text
 
 
 @pytest.mark.parametrize(
