@@ -4,8 +4,8 @@ import { toJson } from "./session.js";
 import { ErrorMessage, useMutation } from "./components.js";
 
 /** Runs a dry run. It changes nothing, so its errors are stripped of `isOutcomeUnknown`. */
-export const withoutEffect = (dryRun) => dryRun.catch(({ message, status }) => {
-  throw Object.assign(new Error(message), { status });
+export const withoutEffect = (dryRun) => dryRun.catch(({ message, status, overrides }) => {
+  throw Object.assign(new Error(message), { status, overrides });
 });
 
 /**
