@@ -12,7 +12,7 @@ STORE_GUESSES: Final = {
     "delete(name)": "remove delete_space",
     "delete_many(prefix=..., idle=...)": "delete_prefix delete_all expire",
     "space(name, create=True)": "create create_space open_space get_space room",
-    "change([name], function), or change(function) of space(name)": "update modify",
+    "change(name, function)": "update modify",
     "snapshot_many(prefix=..., label=...), or snapshot(label) of space(name)": "snapshot create_snapshot",
     "snapshots(prefix)": "list_snapshots",
     "rollback(names=[name], to=...), or restore_space(name) for a deleted space": "restore revert undo undelete",
@@ -25,7 +25,7 @@ STORE_GUESSES: Final = {
 }
 SPACE_GUESSES: Final = {
     "load()": "get state value get_state",
-    "save(value)": "put set put_state",
+    "save(state) for a loaded state, or put(value) to overwrite": "set put_state",
     "change(function)": "update modify",
     "log(path), which returns an iterator": "history versions changes changed",
     "diff_state(moment)": "compare state_diff",
