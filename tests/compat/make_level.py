@@ -56,12 +56,12 @@ async def fill(endpoints: list[str]) -> dict[str, Any]:
             rooms = await asyncio.gather(*(store.space(name, create=True) for name in names))
             await asyncio.gather(*(room.save({"gold": 100}) for room in rooms))
         await store.snapshot_many(prefix="room-", label="evening")
-        await (await store.space("room-7")).save({"gold": 107})
+        await (await store.space("room-7")).put({"gold": 107})
         await store.updates.extend(
             await store.updates.open(prefix="room-", label="v2", deadline_s=60), deadline_s=WEEK_S
         )
         for name in ("room-7", "room-8"):
-            await (await store.space(name)).save({"gold": -1})
+            await (await store.space(name)).put({"gold": -1})
         await (await store.space("room-new", create=True)).save({"gold": 0})
         states["room-7"] = {"now": {"gold": -1}, "evening": {"gold": 100}}
         states["room-9"] = {"now": {"gold": 100}, "evening": {"gold": 100}}
@@ -87,7 +87,7 @@ async def fill(endpoints: list[str]) -> dict[str, Any]:
         await store.release("game", "v2", prefix="table-", weights=[100], every_s=0.1)
         table = await store.space("table-1")
         await table.load()
-        await table.save({"bet": 6})
+        await table.put({"bet": 6})
         states["table-1"] = {"now": {"bet": 6}}
 
         spaces = {}

@@ -32,7 +32,7 @@ async def main():
     async with lastgood.connect(sys.argv[1]) as store:
         rooms = await asyncio.gather(*(store.space(f"room-{number}") for number in range(20)))
         async with store.guard(rooms, label="format-2", deadline_s=600):
-            await asyncio.gather(*(room.save({"format": 2, "map": os.urandom(40_000).hex()}) for room in rooms))
+            await asyncio.gather(*(room.put({"format": 2, "map": os.urandom(40_000).hex()}) for room in rooms))
             print("saved", flush=True)
             sys.stdin.readline()  # blocks the event loop
 asyncio.run(main())
@@ -40,7 +40,10 @@ asyncio.run(main())
 UPLOAD = """
 import os, sys, lastgood
 with lastgood.sync.connect(sys.argv[1]) as store:
-    store.space("world", create=True).save({"terrain": os.urandom(int(sys.argv[2]) // 2).hex()})
+    room = store.space("world", create=True)
+    world = room.load(default={})
+    world["terrain"] = os.urandom(int(sys.argv[2]) // 2).hex()
+    room.save(world)
 """
 SQL_TRANSACTIONS = """
 import contextlib, os, sys, time, lastgood.sqlite
@@ -178,7 +181,7 @@ def sqlite_writer_keeps_its_lease_with_distant_nodes():
 def change_wins_against_a_busy_writer():
     with world() as here, lastgood.sync.connect(here.leader_url) as store:
         room = store.space("world", create=True)
-        room.save({"tick": 0, "terrain": ""})
+        room.put({"tick": 0, "terrain": ""})
         with here.start_client(CHANGES) as client:
             while client.poll() is None:
                 room.change(lambda state: state.update(tick=state["tick"] + 1))

@@ -131,7 +131,7 @@ def test_states_that_the_node_itself_cannot_hold_are_refused(cluster: LocalClust
 def test_repair_is_undone_within_the_limit(cluster: LocalCluster, group: ControlGroup) -> None:
     with sync.connect(cluster.endpoints) as store:
         room = store.space("room", create=True)
-        room.save({"gold": 10})
+        room.put({"gold": 10})
         store.repair("reset", lambda case: {"gold": 0}, names=["room"], since="lvc:0")
         status, body = get(f"{cluster.endpoints[0]}/v1/repairs/reset/undo", {})
         assert (status, room.load()) == (200, {"gold": 10}), body

@@ -41,7 +41,7 @@ class Rooms:
         for gold in golds:
             for name, states in self.saved.items():
                 states.append({"gold": gold, "turn": len(states), "map": self._maps[name]})
-                self.spaces[name].save(states[-1])
+                self.spaces[name].put(states[-1])
 
     def moment(self, pause_s: float = 0.05) -> str:
         time.sleep(pause_s)

@@ -44,7 +44,7 @@ class Scene:
 
     async def earn(self, room, gold):
         state = await room.load()
-        await room.save(state | {"gold": state["gold"] + gold})
+        await room.save(state | {"gold": state["gold"] + gold}, base=state)
 
     async def gold(self):
         return [(await room.load())["gold"] for room in self.rooms]

@@ -299,10 +299,10 @@ def test_python_needs_all_for_an_empty_prefix(store: Store) -> None:
 
 def test_python_refuses_a_bare_number_as_a_moment(store: Store, user: User) -> None:
     room = store.space("room-1", create=True)
-    room.save({"gold": 17})
-    room.save({"gold": 5})
+    room.put({"gold": 17})
+    room.put({"gold": 5})
     snapshot = room.snapshot()
-    room.save({"gold": -1})
+    room.put({"gold": -1})
     for number in (1, "1"):
         for call in (
             room.rollback,

@@ -166,7 +166,7 @@ def test_cli_and_sdk_share_a_state(user: User, tmp_path, space: str) -> None:
         room = store.space(space)
         assert room.load() == GOOD
         room.snapshot("good")
-        room.save(BAD)
+        room.put(BAD)
     assert user.run("state", "show", space, "players/ann/gold") == "-5\n"
     assert user.run("state", "diff", space, "@good") == "players/ann/gold: 20 → -5\nplayers/bob: (none) → {}\n"
     assert "players/ann/gold: -5 → 20\n" in user.run("rollback", space, "@good", "--dry-run")

@@ -107,15 +107,15 @@ def test_replacing_restore_treats_an_owner_as_a_rollback_does(user):
         partition = store.space("words-1", create=True)
         partition.take_over()
         partition.load(default={})
-        partition.save({"count": 100})
+        partition.put({"count": 100})
         user.run("backup", "create", "repo", "--prefix", "words-")
-        partition.save({"count": -1})
+        partition.put({"count": -1})
         assert "--replace" in user.run("backup", "restore", "repo", "--all", code=1)
         user.run("backup", "restore", "repo", "--all", "--replace")
         with pytest.raises(lastgood.StaleEpoch):
-            partition.save({"count": -2})
+            partition.put({"count": -2})
         assert partition.load() == {"count": 100}
-        partition.save({"count": 101})
+        partition.put({"count": 101})
 
 
 @pytest.mark.parametrize(("command", "options"), [("import", []), ("write", ["--offset=0"]), ("write", ["--offset=2"])])

@@ -77,7 +77,7 @@ def test_save_of_a_busy_tls_cluster_survives_faults_and_restores_the_past(starte
     with connect(cluster, program="game 2") as store:
         for name, states in rooms.saved.items():
             states.append(states[-1] | {"gold": -1})
-            store.space(name).save(states[-1])
+            store.space(name).put(states[-1])
 
     with connect(cluster, "n2", "n3") as store:
         counter = store.space("counter", create=True)
@@ -142,7 +142,7 @@ def test_save_of_a_busy_tls_cluster_survives_faults_and_restores_the_past(starte
             f"{shlex.quote(sys.executable)} repair.py",
         )
         assert [store.space(name).load() for name in rooms.saved] == [states[-2] for states in rooms.saved.values()]
-        store.space("room-5").save({})
+        store.space("room-5").put({})
         user.run("rollback", "room-5", "@good")
         assert store.space("room-5").load() == labelled_state
 

@@ -160,7 +160,7 @@ def test_versions_counts_and_repairs_reach_across_recoveries(started, tmp_path: 
         for snapshot in list(rooms["rolled-back"].snapshots()):  # leaves only the version as its trace
             user.run("snapshot", "delete", "rolled-back", snapshot.id)
         rooms["rolled-back"].load()
-        rooms["rolled-back"].save({"gold": 5})
+        rooms["rolled-back"].put({"gold": 5})
     for cluster_id in ("second", "third"):
         cluster.stop()
         recover(cluster, "n1", cluster_id)
@@ -169,7 +169,7 @@ def test_versions_counts_and_repairs_reach_across_recoveries(started, tmp_path: 
     with connect(*cluster.endpoints) as store:
         room = store.space("damaged")
         room.load()
-        newest_lvc = room.save({"gold": -2}).lvc
+        newest_lvc = room.put({"gold": -2}).lvc
         versions = get_json(f"{cluster.endpoints[0]}/v1/spaces/damaged/versions")
         assert [version["lvc"] for version in versions] == [newest_lvc, 2, 1]
         assert "5 changes in 2 of 3 spaces" in user.run("changed", "--since", since)

@@ -307,7 +307,7 @@ def test_save_of_a_client_from_before_the_restore_is_refused(started) -> None:
         with pytest.raises(lastgood.StaleEpoch):
             cart.save({"items": ["lost", "x" * 1999 + "y"]})
         assert cart.load() == {"items": ["tuesday"]}
-        cart.save({"items": ["wednesday"]})
+        cart.put({"items": ["wednesday"]})
     assert files_set_aside(Path(cluster.node("n1").data)) == [SAMPLES_FILE, CHANGES_FILE]
 
 

@@ -40,7 +40,7 @@ def test_lost_machines_halt_and_clients_stay_with_the_successor(games: LocalClus
             recover(games, "n3", "games-2")
             games.start(["n3"])
             assert room.load() == {"gold": 1}
-            room.save({"gold": 17})
+            room.put({"gold": 17})
             with pytest.raises(apsw.ReadOnlyError):  # as after a rollback: the last changes may be missing
                 shop.execute("insert into item values ('bow')")
             shop.execute("insert into item values ('bow')")

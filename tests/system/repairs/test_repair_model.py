@@ -59,7 +59,7 @@ class Game:
         room.life, room.ticks, room.gold = next(self.lives), 0, self.chance.randrange(1_000, 2_000)
         items = [{"id": f"{room.life}-{number}", "x": number + 0.5} for number in range(room.size // 25)]
         state = {"life": room.life, "ticks": 0, "gold": room.gold, "fees": 0, "price": PRICE, "items": items}
-        await (await self.store.space(room.name, create=True)).save(state)
+        await (await self.store.space(room.name, create=True)).put(state)
         self.is_open.add(room)
 
     async def close(self, room: Room) -> None:

@@ -44,7 +44,7 @@ def state(item_ids, gold=0):
 
 def save_rooms(store, item_ids_by_room, gold=0):
     for number, item_ids in item_ids_by_room.items():
-        store.space(f"room-{number}", create=True).save(state(item_ids, gold))
+        store.space(f"room-{number}", create=True).put(state(item_ids, gold))
 
 
 def test_deleted_rooms_get_back_all_their_progress(started, tmp_path):
@@ -85,8 +85,8 @@ def test_replay_corrects_old_and_new_rooms_and_skips_those_that_it_cannot_replay
         for name, price in {"old": 5, "new": 5, "overspent": 50, "edited": 5, "closed": 5}.items():
             room = store.space(f"room-{name}")
             gold = room.load()["gold"] + 100  # ten times the reward
-            room.save({"gold": gold, "request": {"id": 1, "gold": 10}})
-            room.save({"gold": gold - price, "request": {"id": 2, "gold": -price}})
+            room.put({"gold": gold, "request": {"id": 1, "gold": 10}})
+            room.put({"gold": gold - price, "request": {"id": 2, "gold": -price}})
         store.put("room-edited", store.space("room-edited").load() | {"gold": 7})
         store.space("room-closed").delete()
         with pytest.raises(subprocess.CalledProcessError):

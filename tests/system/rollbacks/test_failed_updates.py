@@ -37,7 +37,7 @@ with lastgood.sync.connect(sys.argv[1]) as store:
     with room.guard("killed", deadline_s=600):
         for _ in range(50):
             try:
-                room.save(room.load() + [int(sys.argv[3])])
+                room.save((numbers := room.load()) + [int(sys.argv[3])], base=numbers)
                 break
             except lastgood.Conflict:
                 pass
@@ -86,13 +86,13 @@ class Service:
     async def load(self, room: lastgood.Space) -> list[int]:
         began = self.seen["room"].begin()
         found: list[int] = await room.load()
-        self.seen["room"].end(began, found, room.state_epoch)
-        return list(found)
+        self.seen["room"].end(began, list(found), room.state_epoch)
+        return found
 
     async def save_the_game(self) -> None:
         """An autosaver: what is in memory, whatever that is."""
         self.game.append(next(self.numbers))
-        saving = self.room.save(list(self.game))
+        saving = self.room.save(list(self.game), base=self.game)
         try:
             if self.chance.random() < 0.2:
                 await asyncio.wait_for(saving, self.chance.choice((0, 0.001, 0.004, 0.01)))
@@ -106,7 +106,8 @@ class Service:
     async def work(self, room: lastgood.Space) -> None:
         """A worker with a handle of its own."""
         with suppress(lastgood.StaleEpoch, lastgood.Conflict):
-            await room.save([*await self.load(room), next(self.numbers)])
+            numbers = await self.load(room)
+            await room.save([*numbers, next(self.numbers)], base=numbers)
 
     def sell(self, engine: sqlalchemy.Engine) -> None:
         """A request of the web service. It may fail, and the next one has to work."""
@@ -178,8 +179,8 @@ async def serve(endpoints: str, seed: int) -> Service:
     chance = random.Random(seed)
     async with lastgood.connect(endpoints) as store, lastgood.connect(endpoints) as other:
         room = await store.space("room", create=True)
-        await room.save([])
         service = Service(store, other, room, chance)
+        await room.save(service.game)
         blocking = lastgood.sync.connect(endpoints)
         engine = sqlalchemy.create_engine(
             "sqlite:///shop.db",

@@ -33,7 +33,7 @@ with lastgood.sync.connect(sys.argv[1]) as store:
     room = store.space(sys.argv[2])
     over = {"prefix": sys.argv[3]} if sys.argv[3:] else {"spaces": [room]}
     with store.guard(**over, label="v2", deadline_s=600):
-        room.save({"gold": -5})
+        room.put({"gold": -5})
         print("saved", flush=True)
         time.sleep(600)
 """
@@ -55,7 +55,7 @@ async def serve():
     async with lastgood.connect(url) as store:
         space = await store.space(room)
         async with store.guard([space], label="v2", deadline_s=600):
-            await space.save({"gold": -5})
+            await space.put({"gold": -5})
             start_worker()
 if __name__ == "__main__":
     if kind == "uvloop":
@@ -63,7 +63,7 @@ if __name__ == "__main__":
     with lastgood.sync.connect(url) as store:
         space = store.space(room)
         with space.guard("v2", deadline_s=600):
-            space.save({"gold": -5})
+            space.put({"gold": -5})
             start_worker()
 """
 

@@ -115,7 +115,7 @@ def test_codec_accepts_a_single_excluded_field() -> None:
 )  # fmt: skip
 def test_invalid_arguments_get_helpful_errors(store, attempt: Callable[..., Any], words: str) -> None:
     room = store.space("tries-words", create=True)
-    room.save({"score": 1})
+    room.put({"score": 1})
     with pytest.raises((TypeError, ValueError), match=words):
         attempt(store, room)
 

@@ -349,5 +349,5 @@ async def test_awaited_listing_supports_async_for_and_can_be_saved(store, room):
     for value in (spaces, {"spaces": spaces}):
         await room.save(value)
     assert (await room.load())["spaces"][0]["name"] == room.name
-    await room.save(Report(await room.snapshots()))
+    await room.put(Report(await room.snapshots()))
     assert await room.load(Report) == Report([])

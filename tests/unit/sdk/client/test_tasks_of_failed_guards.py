@@ -13,7 +13,7 @@ REFUSAL = "this task was started in that block"
 
 async def run_after_failed_guard(room: lastgood.Space, *bodies: Callable[[], Awaitable[Any]]) -> None:
     """Starts a task for each body within a guard that fails, and then lets them run in turn."""
-    await room.save({"moves": 0})
+    await room.put({"moves": 0})
     turns = [asyncio.Event() for _ in bodies]
 
     async def run(turn: asyncio.Event, body: Callable[[], Awaitable[Any]]) -> None:
@@ -22,7 +22,7 @@ async def run_after_failed_guard(room: lastgood.Space, *bodies: Callable[[], Awa
 
     with pytest.raises(ZeroDivisionError):
         async with room.guard("v2", deadline_s=60):
-            await room.save({"moves": -1})
+            await room.put({"moves": -1})
             tasks = [asyncio.create_task(run(turn, body)) for turn, body in zip(turns, bodies, strict=True)]
             raise ZeroDivisionError
     for turn, task in zip(turns, tasks, strict=True):
@@ -41,7 +41,7 @@ async def test_autosave_loop_ends(room: lastgood.Space, is_guard_handle: bool, l
         assert (refusal.value.update.label, refusal.value.update.state) == ("v2", "aborted")
         game = await (asyncio.create_task(handle.load()) if loads_in_subtask else handle.load())
         with pytest.raises(lastgood.UpdateRolledBack, match=REFUSAL):
-            await handle.save(game | {"moves": -1})
+            await handle.save(game | {"moves": -1}, base=game)
 
     await run_after_failed_guard(room, autosave)
     game = await handle.load()
@@ -52,7 +52,7 @@ async def test_autosave_loop_ends(room: lastgood.Space, is_guard_handle: bool, l
 async def test_refusal_is_logged_once_for_each_guard(room: lastgood.Space, caplog: pytest.LogCaptureFixture) -> None:
     async def straggle() -> None:
         with pytest.raises(lastgood.UpdateRolledBack):
-            await room.save({"moves": -1})
+            await room.put({"moves": -1})
 
     for guard_count in (1, 2):
         await run_after_failed_guard(room, straggle, straggle)
@@ -64,8 +64,7 @@ async def test_load_that_began_within_the_block_permits_no_save(room: lastgood.S
     await room.save({"moves": 0})
 
     async def migrate() -> None:
-        await room.load()
-        await room.save({"moves": -1})
+        await room.save({"moves": -1}, base=await room.load())
 
     async with room._state_saver._lock:  # delays the load
         with pytest.raises(ZeroDivisionError):

@@ -89,7 +89,7 @@ async def test_conflict_at_the_switch_keeps_the_old_version(tmp_path: Path, room
     """Somebody else has saved meanwhile: the switch is refused, and the host takes over what is there."""
     async with made(tmp_path, room) as host:
         other = await room.store.space(room.name)
-        await other.save({"turn": 500, "by": "hand"})
+        await other.put({"turn": 500, "by": "hand"})
         outcome, said = await swap(host, plugins.good(tmp_path))
         assert outcome.reason is Reason.SWITCH and "conflict" in str(outcome.error) and said[-1].endswith("v1")
         await host._room_sync.save()
@@ -221,13 +221,13 @@ async def test_rejected_state_of_another_client_is_not_overwritten(tmp_path: Pat
     async with made(tmp_path, room) as host:
         other = await room.store.space(room.name)
         await other.load()
-        await other.save({"gems": 7})
+        await other.put({"gems": 7})
         for _ in range(2):
             await host.tick()
             with pytest.raises(hotswap.BrokenRule):
                 await host._room_sync.save()
         assert await other.load() == {"gems": 7}
-        await other.save({"turn": 5, "by": ""})
+        await other.put({"turn": 5, "by": ""})
         await host._room_sync.save()
         assert host.state["turn"] == 5
 
@@ -323,7 +323,7 @@ async def test_invalid_host_arguments_are_rejected(tmp_path: Path, room: lastgoo
 async def test_idle_game_loads_a_save_by_another_client(tmp_path: Path, room: lastgood.Space) -> None:
     """Otherwise it would notice the save by its next move, and lose that move."""
     async with made(tmp_path, room) as host:
-        await (await room.store.space(room.name)).save({"turn": 500, "by": "hand"})
+        await (await room.store.space(room.name)).put({"turn": 500, "by": "hand"})
         await host._room_sync.save()
         assert await host.tick() == "501 of v1"
     assert await room.load() == {"turn": 501, "by": "v1"}
@@ -357,11 +357,11 @@ async def test_retried_reload_does_not_mistake_a_save_for_an_old_rollback(
         assert (await swap(host, plugins.good(tmp_path, more=RULES.removeprefix(plugins.GOOD))))[0].live
         other = await room.store.space(room.name)
         await other.load()
-        await other.save({"turn": -1, "by": "hand"})
+        await other.put({"turn": -1, "by": "hand"})
         await host.tick()
         with pytest.raises(hotswap.BrokenRule):
             await host._room_sync.save()
-        await other.save({"turn": 5, "by": "hand"})
+        await other.put({"turn": 5, "by": "hand"})
         await host._room_sync.save()
         assert await host.tick() == "6 of v2"
 

@@ -4,6 +4,7 @@ import asyncio
 import dataclasses
 from datetime import UTC, datetime
 from pathlib import Path
+from typing import Any
 
 import numpy
 import pytest
@@ -38,7 +39,7 @@ async def test_saved_values_round_trip(room: lastgood.Space) -> None:
     assert await room.load(Game) == GAME
     assert (await room.load())["players"]["ann"]["gold"] == 3
     for value in ([1, {"a": None}], "text", b"bytes", {1: 2.5}, 17):
-        await room.save(value)
+        await room.put(value)
         assert await room.load() == value
 
 
@@ -84,7 +85,7 @@ async def test_write_accepts_a_memento(room: lastgood.Space) -> None:
 
 async def test_arrays_round_trip(room: lastgood.Space) -> None:
     for array in (numpy.arange(12.0).reshape(3, 4), numpy.zeros(5, [("hp", "<u2"), ("at", "<f8", (2,))])):
-        await room.save(array)
+        await room.put(array)
         back = await room.load()
         assert back.dtype == array.dtype and numpy.array_equal(back, array)
 
@@ -104,8 +105,9 @@ async def test_load_after_rollback_returns_the_restored_state(room: lastgood.Spa
     with pytest.raises(lastgood.Incompatible):
         await room.load(Game)
     await room.rollback("good")
-    assert await room.load() == {"score": 1}
-    await room.save({"score": 2})
+    state = await room.load()
+    assert state == {"score": 1}
+    await room.save({"score": 2}, base=state)
     assert [await room.load(at=at) for at in ("@good", "good", "snapshot:1", "lvc:2")] == [{"score": 1}] * 3 + [
         {"score": -1}
     ]
@@ -117,8 +119,9 @@ async def test_save_conflicts_with_another_writer(room: lastgood.Space) -> None:
     for _ in range(2):
         with pytest.raises(lastgood.Conflict):
             await other.save({"by": "other"})
-    assert await other.load() == {"by": "me"}
-    await other.save({"by": "other"})
+    state = await other.load()
+    assert state == {"by": "me"}
+    await other.save({"by": "other"}, base=state)
     with pytest.raises(lastgood.Conflict):
         await room.save({"by": "me again"})
 
@@ -130,13 +133,12 @@ async def test_own_save_with_unknown_outcome_causes_no_conflict(room: lastgood.S
     with pytest.raises(lastgood.UnknownOutcome):
         await room.save({"tick": 2})
     await room.save({"tick": 3})
-    assert await room.load() == {"tick": 3}
+    assert await room.store.get(room.name) == {"tick": 3}
     room._state_saver.memory._space = Doubtful(room, tx=[fate])
     with pytest.raises(lastgood.UnknownOutcome):
         await room.save({"tick": 4})
     other = await room.store.space(room.name)
-    await other.load()
-    await other.save({"tick": 5})
+    await other.put({"tick": 5})
     with pytest.raises(lastgood.Conflict):
         await room.save({"tick": 6})
 
@@ -158,22 +160,26 @@ async def test_save_after_rollback_is_rejected_until_the_state_is_loaded(room: l
     other = await room.store.space("other", create=True)
     await room.save({"gold": 17})
     good = await room.snapshot("good")
-    await room.save({"gold": -1})
+    await room.save(bad := {"gold": -1})
     if way == "rollback":
         await room.rollback(good)
     else:
         await room.rollback(good)
-        await room.load()
+        bad = await room.load()
         guard = room.guard("v2", 30) if way == "guard" else room.store.guard([room, other], label="v2", deadline_s=30)
         with pytest.raises(ZeroDivisionError):
             async with guard:
-                await room.save({"gold": -1})
+                bad["gold"] = -1
+                await room.save(bad)
                 raise ZeroDivisionError
-    for _ in range(2):
+    for write in (room.save, room.put) * 2:
         with pytest.raises(lastgood.StaleEpoch):
-            await room.save({"gold": -2})
-    assert await room.load() == {"gold": 17}
-    await room.save({"gold": 18})
+            await write(bad)
+    state = await room.load()
+    assert state == {"gold": 17}
+    await room.save({"gold": 18}, base=state)
+    with pytest.raises(lastgood.StaleEpoch):
+        await room.save(bad)
     await room.write(0, b"bytes, tx, snapshots and guards need no state")
 
 
@@ -186,32 +192,33 @@ async def test_space_restored_from_backup_is_not_overwritten(cluster: FakeCluste
         room = await store.space("room", create=True)
         await room.save({"gold": 17})
         backup = await store.space("backup", create=True, fork=await room.snapshot())
-        await room.save({"gold": -1})
+        await room.save(bad := {"gold": -1})
         await room.delete()
         await store.space("room", create=True, fork=await backup.snapshot())
-        for _ in range(2):
+        for write in (lastgood.Space.save, lastgood.Space.put):
             with pytest.raises(lastgood.StaleEpoch):
-                await (await store.space("room")).save({"gold": -2})
+                await write(await store.space("room"), bad)
         again = await store.space("room")
         assert await again.load() == {"gold": 17}
-        await again.save({"gold": 18})
+        await again.put({"gold": 18})
         await again.delete()
         await (await store.space("room", create=True)).save({"gold": 0})
     await node.stop()
 
 
-async def test_load_does_not_validate_an_earlier_stale_save(room: lastgood.Space) -> None:
+@pytest.mark.parametrize("write", [lastgood.Space.save, lastgood.Space.put])
+async def test_load_does_not_validate_an_earlier_stale_save(room: lastgood.Space, write: Any) -> None:
     await room.save({"gold": 17})
     await room.snapshot("good")
-    await room.save({"gold": -1})
+    await room.save(bad := {"gold": -1})
     await room.rollback("good")
     loading = asyncio.ensure_future(room.load())
     await asyncio.sleep(0)
     with pytest.raises(lastgood.StaleEpoch):
-        await room.save({"gold": -1})
-    await loading
+        await write(room, bad)
+    bad = await loading
     await room.rollback("good")
-    late = room.save({"gold": -1})  # as `asyncio.wait_for` and `create_task` have it: it starts later
+    late = write(room, bad)  # as `asyncio.wait_for` and `create_task` have it: it starts later
     assert await room.load() == {"gold": 17}
     with pytest.raises(lastgood.StaleEpoch):
         await late
@@ -238,22 +245,24 @@ async def test_failed_load_leaves_the_state_stale(room: lastgood.Space) -> None:
 async def test_pending_save_conflicts_after_loading_another_writers_state(room: lastgood.Space) -> None:
     await room.save({"by": "me"})
     other = await room.store.space(room.name)
-    await other.save({"by": "other"})
+    await other.put({"by": "other"})
     late = room.save({"by": "me again"})
     assert await room.load() == {"by": "other"}
     with pytest.raises(lastgood.Conflict):
         await late
-    late = room.save({"by": "me again"})
+    late = room.save({"by": "me again"}, base=await room.load())
     assert await room.load() == {"by": "other"}  # which it knows
     await late
 
 
-async def test_resync_allows_saving_without_loading(room: lastgood.Space) -> None:
-    await room.save({"gold": 17})
+async def test_resync_allows_a_put_but_no_save_of_an_outdated_state(room: lastgood.Space) -> None:
+    await room.save(old := {"gold": 17})
     await room.snapshot("good")
     await room.rollback("good")
     await room.resync()
-    await room.save({"gold": 18})
+    with pytest.raises(lastgood.Conflict):
+        await room.save(old)
+    await room.put({"gold": 18})
     assert await room.load() == {"gold": 18}
 
 
@@ -264,11 +273,13 @@ async def test_block_of_rolled_back_guard_cannot_save(room: lastgood.Space) -> N
         async with room.guard("v2", 30) as update:
             await room.save({"gold": -1})
             await room.store.updates.abort(update.id)
-            assert await room.load() == {"gold": 17}
-            with pytest.raises(lastgood.StaleEpoch):
-                await room.save({"gold": -1})
+            state = await room.load()
+            assert state == {"gold": 17}
+            for write in (room.save, room.put):
+                with pytest.raises(lastgood.StaleEpoch):
+                    await write(state)
     assert await room.load() == {"gold": 17}
-    await room.save({"gold": 18})
+    await room.put({"gold": 18})
 
 
 @pytest.mark.parametrize("over", ["handle", "name", "prefix"])
@@ -282,17 +293,17 @@ async def test_block_of_rolled_back_guard_cannot_write_through_a_new_handle(room
     with pytest.raises(lastgood.UpdateRolledBack):
         async with guards[over]() as update:
             await room.store.updates.abort(update.id)
-            for attempt in ("save", "write"):
+            for attempt in ("put", "write"):
                 new = await room.store.space(room.name)
                 with pytest.raises(lastgood.StaleEpoch):
-                    await (new.save({"gold": -1}) if attempt == "save" else new.write(0, b"bad"))
+                    await (new.put({"gold": -1}) if attempt == "put" else new.write(0, b"bad"))
                 with pytest.raises(lastgood.StaleEpoch, match=r"update 1 \('v2'\) was rolled back, so its block"):
                     await new.resync()  # as who writes bytes does, and an arena
     last = await room.store.space(room.name)
     with pytest.raises(lastgood.StaleEpoch):
-        await last.save({"gold": -1})
+        await last.put({"gold": -1})
     assert await last.load() == {"gold": 17}
-    await (await room.store.space(room.name)).save({"gold": 18})
+    await (await room.store.space(room.name)).put({"gold": 18})
 
 
 async def test_guard_does_not_affect_another_cluster(room: lastgood.Space) -> None:
@@ -321,8 +332,9 @@ async def test_guarded_block_can_load_and_save_after_an_import(
             await (await room.store.space(room.name)).import_file(tmp_path / "good")
             with pytest.raises(lastgood.StaleEpoch):
                 await room.save({"gold": -2})
-            assert await room.load() == {"gold": 17}
-            await room.save({"gold": -3})
+            state = await room.load()
+            assert state == {"gold": 17}
+            await room.save({"gold": -3}, base=state)
             raise ZeroDivisionError
     assert await room.load() == {"gold": 17}
 
@@ -339,10 +351,10 @@ async def test_load_adopts_the_epoch_of_another_clients_rollback(room: lastgood.
         await room.write(0, b"too")
     assert await room.load(at="good") == {"gold": 17}
     with pytest.raises(lastgood.StaleEpoch):
-        await room.save({"gold": -2})
+        await room.put({"gold": -2})
     assert await room.load() == {"gold": 17}
     async with room.guard("v2", 30):
-        await room.save({"gold": 18})
+        await room.put({"gold": 18})
 
 
 @pytest.mark.parametrize("again", [{"tick": 2}, {"tick": 3}], ids=["the same", "another"])
@@ -357,7 +369,7 @@ async def test_cancelled_save_does_not_block_later_saves(room: lastgood.Space, f
         save.cancel()
         await asyncio.wait({save})
         await room.save(again)
-        assert await room.load() == again
+        assert await room.store.get(room.name) == again
 
 
 async def test_save_from_another_event_loop_fails_before_sending(room: lastgood.Space) -> None:
@@ -378,6 +390,6 @@ async def test_load_rebinds_the_handle_to_a_recreated_space(room: lastgood.Space
     await new.save({"turn": 50})
     assert await room.load() == {"turn": 50} and room.uid == new.uid
     good = await room.snapshot()
-    await room.save({"turn": -1})
+    await room.put({"turn": -1})
     await room.rollback(good)
     assert await room.load() == {"turn": 50}

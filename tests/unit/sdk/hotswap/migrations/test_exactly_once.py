@@ -338,10 +338,10 @@ class BackEndModel:
             await (await self.store.space("room")).change(lambda farm: setattr(farm, "gold", 7), Farm)
             assert self.stored == before | {"gold": 7}
 
-    async def typed_save_without_load(self) -> None:
+    async def typed_put(self) -> None:
         room = await self.store.space("room")
         await room.resync()
-        await room.save(Farm(0, self.some_state()["steps"]))
+        await room.put(Farm(0, self.some_state()["steps"]))
 
     async def put(self) -> None:
         await self.store.put("room", self.some_state())
@@ -356,7 +356,7 @@ class BackEndModel:
 
     async def run(self) -> None:
         await self.store.space("room", create=True)
-        events = [self.change] * 5 + [self.typed_load_and_save, self.typed_change, self.typed_save_without_load]
+        events = [self.change] * 5 + [self.typed_load_and_save, self.typed_change, self.typed_put]
         events += [self.put, self.save_over_http, self.roll_back]
         for _ in range(3 * EVENTS):
             self.snapshots.append(self.cluster.op_createSnapshot("room")[1]["id"])

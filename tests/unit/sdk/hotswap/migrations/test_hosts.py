@@ -79,7 +79,7 @@ async def test_apply_can_be_the_function_of_a_change(room: lastgood.Space) -> No
 
 async def test_plain_save_keeps_the_record_of_the_field(game: Game) -> None:
     await game.start(PLAIN + STEP)
-    await (await game.room.store.space(game.room.name)).save({"gold": 5})
+    await (await game.room.store.space(game.room.name)).put({"gold": 5})
     with pytest.raises(lastgood.Incompatible, match="dropped"):
         await game.start(PLAIN + STEP)
 
@@ -95,7 +95,7 @@ async def test_back_end_does_not_repeat_steps_after_the_field_was_dropped(game: 
         hotswap.Migrations([lambda data: {"gold": data["gold"] * 100}]).apply(state)
 
     await game.start(PLAIN + STEP)
-    await (await game.room.store.space(game.room.name)).save({"gold": 5})
+    await (await game.room.store.space(game.room.name)).put({"gold": 5})
     with pytest.raises(lastgood.Incompatible, match="dropped"):
         await game.room.change(pay)
 
@@ -124,7 +124,7 @@ async def test_handle_that_loaded_a_number_refuses_to_drop_it(room: lastgood.Spa
     objects = (FarmWithConstant(5, ""), CountingFarm(5, ""), CountingFarm(5, "", 0))
     for state in (*objects, {"gold": 5}, {"old": {FIELD: 1}}, [FIELD]):
         with pytest.raises(lastgood.Unsavable, match=f"{FIELD} = 1"):
-            await room.save(state)
+            await room.save(state, base=await room.load())
     with pytest.raises(lastgood.Unsavable, match=FIELD):
         await room.save(farm, codec=lastgood.JsonCodec(Farm, version=2))
     with pytest.raises(lastgood.Unsavable, match=FIELD):
@@ -135,12 +135,11 @@ async def test_handle_that_loaded_a_number_refuses_to_drop_it(room: lastgood.Spa
     await room.save(farm)
     assert await room.load() == stored
 
-    await room.save(await room.load(CountingFarm))
+    await room.save(counting_farm := await room.load(CountingFarm))
     with pytest.raises(lastgood.Unsavable, match=FIELD):
-        await room.save(Farm(5, ""))
-    await room.save(stored | {FIELD: 0})
-    await room.load()
-    await room.save(Farm(5, ""))
+        await room.save(Farm(5, ""), base=counting_farm)
+    await room.save(stored | {FIELD: 0}, base=counting_farm)
+    await room.save(Farm(5, ""), base=await room.load())
     assert FIELD not in await room.load()
 
 
@@ -159,7 +158,7 @@ async def test_strict_host_refuses_a_state_without_a_number_but_creates_one(game
 
 async def test_host_warns_if_a_writer_lowers_the_number(game: Game) -> None:
     async with game.host(PLAIN + STEP) as host:
-        await game.room.save(await game.room.load() | {FIELD: 0})
+        await game.room.put(await game.room.load() | {FIELD: 0})
         await host._room_sync.save()
         assert host.state["gold"] == 1700 and "ran again" in host.health.warning
 
@@ -228,7 +227,7 @@ async def test_doubt_in_an_idle_room(game: Game, older: str, is_edited: bool, do
     await game.start(version("v2", MIGRATE))
     await game.start(version(older))
     if is_edited:
-        await game.room.save(await game.room.load() | {"gold": 3})
+        await game.room.put(await game.room.load() | {"gold": 3})
     await game.start(version(older))
     if doubt:
         before = await game.room.read()
@@ -243,7 +242,7 @@ async def test_doubt_in_an_idle_room(game: Game, older: str, is_edited: bool, do
 async def test_doubt_after_an_edit_under_a_running_host(game: Game) -> None:
     async with game.host(version("v2", MIGRATE)) as host:
         await game.swap(host, version("v1"))
-        await game.room.save(await game.room.load() | {"gold": 3})
+        await game.room.put(await game.room.load() | {"gold": 3})
         await host._room_sync.save()
         outcome = await game.swap(host, version("v3", MIGRATE), live=False)
         assert "mention 'v1'" in outcome.error and host.state == await game.room.load() == {"gold": 3}

@@ -1,4 +1,4 @@
-"""The rules for handles, as a table of programs and their outcomes.
+"""The rules for saves, as a table of programs and their outcomes.
 
 A change to these rules easily breaks a correct program. Each program that would lose a write is therefore listed next
 to the most similar correct ones. Add to the table before you change a rule.
@@ -19,17 +19,13 @@ from tests.unit.sdk.fake_cluster import FakeCluster
 from tests.unit.sdk.fake_node import FakeNode
 from tests.unit.sdk.unreliable_space import Doubtful
 
-SAVED, WARNED, CONFLICT = "saved", "saved with a warning", "conflict"
+SAVED, CONFLICT, STALE, MISSING_BASE = "saved", "Conflict", "StaleEpoch", "MissingBase"
+REFUSALS = lastgood.Conflict, lastgood.StaleEpoch, lastgood.MissingBase
 
 
 def with_order(state: dict[str, Any], name: str) -> dict[str, Any]:
     state["orders"].append(name)
     return state
-
-
-def outcome_of_save(caplog: pytest.LogCaptureFixture) -> str:
-    assert ["cannot tell whether it overwrites" in message for message in caplog.messages] in ([], [True])
-    return WARNED if caplog.messages else SAVED
 
 
 # ---------------------------------------------------------------- Requests in threads
@@ -64,7 +60,7 @@ def request_that_overlaps_a_reader(room: lastgood.sync.Space) -> None:
 def saves_of_copies(room: lastgood.sync.Space) -> None:
     state = room.load()
     for name in ("ann", "bob"):
-        room.save(dict(with_order(state, name)))
+        room.save(dict(with_order(state, name)), base=state)
 
 
 def request_that_overlaps_another_thread(room: lastgood.sync.Space) -> None:
@@ -77,34 +73,37 @@ def request_that_overlaps_another_thread(room: lastgood.sync.Space) -> None:
 def copy_that_overlaps_another_thread(room: lastgood.sync.Space) -> None:
     state = room.load()
     with ThreadPoolExecutor(1) as pool:
-        pool.submit(lambda: room.save(dict(with_order(room.load(), "ann")))).result()
-    room.save(dict(with_order(state, "bob")))
+        pool.submit(lambda: room.save(with_order(room.load(), "ann"))).result()
+    room.save(dict(with_order(state, "bob")), base=state)
 
 
 def helper_thread_saves_a_copy(room: lastgood.sync.Space) -> None:
     state = with_order(room.load(), "ann")
     room.save(state)
-    for _ in range(2):  # only the first round warns
+    for _ in range(2):
         with ThreadPoolExecutor(1) as pool:
-            pool.submit(room.save, dict(state)).result()
+            pool.submit(room.save, dict(state), base=state).result()
     room.save(with_order(state, "bob"))
 
 
-def refresh(room: lastgood.sync.Space, *, is_refused_first: bool) -> None:
+def copy_without_a_base(room: lastgood.sync.Space) -> None:
+    room.save(dict(with_order(room.load(), "ann")))
+
+
+def refresh(room: lastgood.sync.Space, *, names_its_base: bool) -> None:
     state = room.load()
     room.change(lambda stored: with_order(stored, "ann"))
-    if is_refused_first:
-        with pytest.raises(lastgood.Conflict):
-            room.save(state)
-    state.update(room.load())
-    room.save(with_order(state, "bob"))
+    with pytest.raises(lastgood.Conflict):
+        room.save(state)
+    state.update(fresh := room.load())
+    room.save(with_order(state, "bob"), base=fresh if names_its_base else state)
 
 
-def save_after_resync(room: lastgood.sync.Space) -> None:
+def write_after_resync(room: lastgood.sync.Space, *, overwrites: bool) -> None:
     state = room.load()
     room.change(lambda stored: with_order(stored, "ann"))
     room.resync()
-    room.save(with_order(state, "bob"))
+    (room.put if overwrites else room.save)(with_order(state, "bob"))
 
 
 def save_of_a_past_state(room: lastgood.sync.Space) -> None:
@@ -115,46 +114,33 @@ def save_of_a_past_state(room: lastgood.sync.Space) -> None:
 THREAD_PROGRAMS = [
     # the program, the outcome of its last save, and the stored orders
     (overlapping_requests, CONFLICT, ["ann"]),
-    (request_that_outlasts_a_rollback, CONFLICT, []),
+    (request_that_outlasts_a_rollback, STALE, []),
     (consecutive_requests, SAVED, ["ann", "bob"]),
     (request_that_overlaps_a_reader, SAVED, ["ann", "bob"]),
     (saves_of_copies, SAVED, ["ann", "bob"]),
     (request_that_overlaps_another_thread, CONFLICT, ["ann"]),
     (copy_that_overlaps_another_thread, CONFLICT, ["ann"]),
-    (helper_thread_saves_a_copy, WARNED, ["ann", "bob"]),
-    (partial(refresh, is_refused_first=True), SAVED, ["ann", "bob"]),
-    (partial(refresh, is_refused_first=False), CONFLICT, ["ann"]),
-    (save_after_resync, SAVED, ["bob"]),
-    (save_of_a_past_state, SAVED, ["bob"]),
+    (helper_thread_saves_a_copy, SAVED, ["ann", "bob"]),
+    (copy_without_a_base, MISSING_BASE, []),
+    (partial(refresh, names_its_base=True), SAVED, ["ann", "bob"]),
+    (partial(refresh, names_its_base=False), CONFLICT, ["ann"]),
+    (partial(write_after_resync, overwrites=True), SAVED, ["bob"]),
+    (partial(write_after_resync, overwrites=False), CONFLICT, ["ann"]),
+    (save_of_a_past_state, MISSING_BASE, ["ann"]),
 ]
 
 
-@pytest.mark.parametrize("caller", ["pooled thread", "main thread", "task in a thread"])
 @pytest.mark.parametrize(("program", "expected", "orders"), THREAD_PROGRAMS)
-def test_program_with_the_blocking_client(url, caplog, caller, program, expected, orders) -> None:
-    with lastgood.sync.connect(url, timing=PATIENT) as store, ThreadPoolExecutor(1) as pool:
+def test_program_with_the_blocking_client(url, program, expected, orders) -> None:
+    with lastgood.sync.connect(url, timing=PATIENT) as store:
         room = store.space("room", create=True)
         room.save({"orders": []})
-
-        async def as_task() -> None:
-            program(room)
-
         try:
-            if caller == "main thread":
-                program(room)
-            elif caller == "pooled thread":
-                pool.submit(lambda: (room.load(), program(room))).result()
-            else:
-                pool.submit(lambda: asyncio.run(load_then(room, as_task))).result()
-            outcome = outcome_of_save(caplog)
-        except lastgood.Conflict:
-            outcome = CONFLICT
+            program(room)
+            outcome = SAVED
+        except REFUSALS as refusal:
+            outcome = type(refusal).__name__
         assert (outcome, room.load()["orders"]) == (expected, orders)
-
-
-async def load_then(room: lastgood.sync.Space, program: Callable[[], Awaitable[None]]) -> None:
-    room.load()
-    await program()
 
 
 # ---------------------------------------------------------------- Saves with an unknown outcome
@@ -170,11 +156,11 @@ class Table:
         self._cluster = cluster
         self._monkeypatch = monkeypatch
 
-    async def cancel_save(self, state: Any, *, load_waits_s: float = 0) -> None:
+    async def cancel_save(self, state: Any, *, load_waits_s: float = 0, **options: Any) -> None:
         """By default, the save stays in flight for longer than a load waits."""
         self._monkeypatch.setattr("lastgood.client.saving.loaded_states.CANCELLED_WRITE_WAIT_S", load_waits_s)
         self._cluster.writes_to_hold = 1
-        save = asyncio.ensure_future(self.room.save(state))
+        save = asyncio.ensure_future(self.room.save(state, **options))
         while self._cluster.writes_to_hold and not save.done():
             await asyncio.sleep(0.001)
         save.cancel()
@@ -239,8 +225,8 @@ async def refused_object_is_refreshed(table: Table) -> None:
     await table.commit()
     with suppress(lastgood.Conflict):
         await table.save(state)
-    state.update(await table.load())
-    await table.save(with_order(state, "bob"))
+    state.update(fresh := await table.load())
+    await table.save(with_order(state, "bob"), base=fresh)
 
 
 async def two_saves_are_cancelled(table: Table, committed_position: int) -> None:
@@ -255,7 +241,7 @@ async def copy_of_a_load_that_missed_the_save(table: Table) -> None:
     await table.cancel_save({"orders": ["ann"]})
     state = await table.load()
     await table.commit()
-    await table.save(dict(with_order(state, "bob")))
+    await table.save(dict(with_order(state, "bob")), base=state)
 
 
 async def load_waits_for_the_save(table: Table) -> None:
@@ -290,7 +276,7 @@ async def save_is_cancelled_before_it_is_sent(table: Table) -> None:
 
 async def autosave(table: Table, reader: str | None = None, snapshot: Callable[[Any], Any] = lambda game: game) -> None:
     game = with_order(await table.load(), "ann")
-    await table.cancel_save(snapshot(game), load_waits_s=600 if reader == "waits" else 0)
+    await table.cancel_save(snapshot(game), base=game, load_waits_s=600 if reader == "waits" else 0)
     if reader == "waits":
         await table.load_during(table.commit)
     else:
@@ -320,7 +306,7 @@ async def autosave_whose_response_overtakes_a_reader(table: Table) -> None:
 
 async def readers_find_the_copy_of_another_task(table: Table) -> None:
     state = await table.load()
-    await asyncio.create_task(table.cancel_save({"orders": ["ann"]}, load_waits_s=600))
+    await asyncio.create_task(table.cancel_save({"orders": ["ann"]}, base=state, load_waits_s=600))
     await table.load_during(table.commit)
     await asyncio.create_task(table.load())
     await table.save(with_order(state, "bob"))
@@ -328,7 +314,7 @@ async def readers_find_the_copy_of_another_task(table: Table) -> None:
 
 async def owner_checks_on_the_copy_of_its_helper(table: Table) -> None:
     game = with_order(await table.load(), "ann")
-    await asyncio.create_task(table.cancel_save(dict(game), load_waits_s=600))
+    await asyncio.create_task(table.cancel_save(dict(game), base=game, load_waits_s=600))
     table._cluster.messages.clear()
 
     async def commit_after_the_first_read() -> None:
@@ -344,7 +330,7 @@ async def owner_checks_on_the_copy_of_its_helper(table: Table) -> None:
 
 async def shutdown_cancels_the_autosave_of_a_copy(table: Table) -> None:
     game = with_order(await table.load(), "ann")
-    await asyncio.create_task(table.cancel_save(dict(game)))
+    await asyncio.create_task(table.cancel_save(dict(game), base=game))
     await table.commit()
     await table.save(with_order(game, "bob"))
 
@@ -406,9 +392,9 @@ CANCELLATION_PROGRAMS = {
     ),
     "autosave of a copy, and a reader waits": (partial(autosave, reader="waits", snapshot=dict), SAVED, ["ann", "bob"]),
     "response overtakes a reader": (autosave_whose_response_overtakes_a_reader, SAVED, ["ann", "bob"]),
-    "readers find the copy of another task": (readers_find_the_copy_of_another_task, WARNED, ["bob"]),
-    "owner checks on the copy of its helper": (owner_checks_on_the_copy_of_its_helper, WARNED, ["ann", "bob"]),
-    "shutdown cancels the autosave of a copy": (shutdown_cancels_the_autosave_of_a_copy, WARNED, ["ann", "bob"]),
+    "readers find the copy of another task": (readers_find_the_copy_of_another_task, CONFLICT, ["ann"]),
+    "owner checks on the copy of its helper": (owner_checks_on_the_copy_of_its_helper, SAVED, ["ann", "bob"]),
+    "shutdown cancels the autosave of a copy": (shutdown_cancels_the_autosave_of_a_copy, SAVED, ["ann", "bob"]),
     "autosave while a load waits": (autosave_while_a_load_waits, SAVED, ["ann", "bob"]),
     "autosave after a refused request": (autosave_after_a_refused_request, SAVED, ["ann", "bob"]),
 }
@@ -416,14 +402,14 @@ CANCELLATION_PROGRAMS = {
 
 @pytest.mark.parametrize(("program", "expected", "orders"), CANCELLATION_PROGRAMS.values(), ids=CANCELLATION_PROGRAMS)
 async def test_program_with_a_cancelled_save(
-    nodes: list[FakeNode], cluster, monkeypatch, caplog, program, expected, orders
+    nodes: list[FakeNode], cluster, monkeypatch, program, expected, orders
 ) -> None:
     async with lastgood.connect(nodes[0].url, timing=PATIENT) as store, asyncio.timeout(60):
         room = await store.space("room", create=True)
         await room.save({"orders": []})
         try:
             await program(Table(room, cluster, monkeypatch))
-            outcome = outcome_of_save(caplog)
-        except lastgood.Conflict:
-            outcome = CONFLICT
+            outcome = SAVED
+        except REFUSALS as refusal:
+            outcome = type(refusal).__name__
         assert (outcome, (await store.get("room"))["orders"]) == (expected, orders)

@@ -1,28 +1,21 @@
-"""Remembers the version on which each state in memory is based, so that a save does not overwrite a later one.
-
-1. A state that the client has returned or saved is saved only if its space is still at that version.
-2. Any other value needs `base=`, the state from which it was derived, and saving it counts as saving the base. Without
-   one, it can only fill a space that has no state, or replace the last save of a handle that has never loaded.
+"""Finds the base of a state by the identity of its object, and forgets the states that the program has dropped.
 
 Dicts, lists and Structs cannot be referenced weakly, and the ID of a freed object is reused, so they are kept alive
 until a sweep finds that nothing else references them. The table needs no lock, because dict operations are atomic.
 """
 
-import asyncio
-import re
 from collections import defaultdict
 from contextlib import suppress
-from contextvars import Context
-from copy import deepcopy
 from dataclasses import dataclass
+from decimal import Decimal
 from enum import Enum
 from random import Random
 from sys import getrefcount
 from typing import Any, Final
 from weakref import ref
 
+from lastgood.client.saving.bases import Base, SpaceKey
 from lastgood.client.saving.reachability import is_only_held_by
-from lastgood.encoding.preserving.unseen import Unseen
 
 # A sweep is due once this many bytes have been added, so that its cost is small compared with that of decoding them.
 SWEEP_BYTES_MIN: Final = 16 << 10
@@ -35,20 +28,8 @@ UNSEEN_SIZE_FACTOR: Final = 4  # an `Unseen` may have a path and a row for each 
 SEARCHES_PER_LOAD: Final = 1 / 16
 SEARCHES_MAX: Final = 3  # limits the pause that a load causes
 SEARCH_REFERENCES_MIN: Final = 1 << 15  # a state may have grown since its load
-# A program may drop a large listing and then load nothing more, so sweeps continue while the table is this large.
-IDLE_SWEEP_ENTRIES_MIN: Final = 100
-IDLE_SWEEP_DELAY_MIN_S: Final = 2.0
-IDLE_SWEEP_DELAY_MAX_S: Final = 60.0
 OTHER_SPACES_MAX: Final = 1024  # for an object that is saved to many spaces, such as a template
-_ETAG: Final = re.compile(r'"(\d+)-(\d+)-(\d+)')
-_SCALAR_TYPES: Final = frozenset({type(None), bool, int, float, str, bytes})
-
-EXAMINED: Final[Any] = object()
-"""The `Base.kind` of a state whose `unseen` is known."""
-JSON_VALUES: Final[Any] = object()
-"""The `Base.kind` of a state from a listing without a type."""
-
-type SpaceKey = tuple[str, str]  # the cluster and the name
+_SCALAR_TYPES: Final = frozenset({type(None), bool, int, float, complex, Decimal, str, bytes})
 
 
 def has_identity(value: object) -> bool:
@@ -56,33 +37,6 @@ def has_identity(value: object) -> bool:
     if type(value) in (tuple, frozenset):
         return bool(value)
     return type(value) not in _SCALAR_TYPES and not isinstance(value, Enum)
-
-
-@dataclass(eq=False, slots=True)
-class Base:
-    """The version on which one object is based."""
-
-    space: SpaceKey
-    uid: int = 0
-    epoch: int = 0
-    lvc: int | None = None  # None until the first save, if the object stands for a space without a state
-    kind: Any = EXAMINED  # the type of a `get` or listing, which leaves the search for `unseen` to the first save
-    unseen: Unseen | None = None  # what that version stores, but the object lacks
-    original: Any = None  # the object whose members `unseen` references, unless the object shares those members
-    uncertain_tx_ids: tuple[str, ...] = ()  # the saves that may have been committed without advancing `lvc`
-    refusal_count: int = 0
-    refused_at_load: int = -1
-    writer: Base | None = None  # the last save of the handle that has saved the object without any base
-
-    def follow(self, original: Any = None) -> Base:
-        """Returns the base of a value that is derived from this one's object."""
-        return Base(self.space, self.uid, self.epoch, self.lvc, self.kind, self.unseen, original, self.uncertain_tx_ids)
-
-    @classmethod
-    def from_etag(cls, space: SpaceKey, etag: str, kind: Any) -> Base | None:
-        """A proxy may have extended the ETag, or removed it."""
-        match = _ETAG.search(etag)
-        return None if match is None else cls(space, int(match[1]), int(match[2]), int(match[3]), kind)
 
 
 @dataclass(slots=True)
@@ -104,7 +58,7 @@ class _Entry:
 _UNUSED_REFERENCE_COUNT: Final = _Entry([], Base(("", "")), 0).reference_count
 
 
-class _LoadedObjects:
+class _KnownStates:
     """The objects that the clients of this process have returned or saved."""
 
     def __init__(self) -> None:
@@ -115,9 +69,8 @@ class _LoadedObjects:
         self._search_credits = defaultdict[int, float](float)  # by size class
         self._rng = Random(0)
         self._newest_key = 0
-        self._idle_sweep: asyncio.TimerHandle | None = None
 
-    def add(self, value: object, base: Base, size_bytes: int, *, is_listed: bool = False) -> None:
+    def add(self, value: object, base: Base, size_bytes: int) -> None:
         """Records an object, or replaces its base for that space."""
         if not has_identity(value):
             return
@@ -137,8 +90,7 @@ class _LoadedObjects:
         size_bytes = size_bytes * (1 if base.unseen is None else UNSEEN_SIZE_FACTOR) + ENTRY_BYTES
         if holder is value and (earlier is None or size_bytes > 2 * earlier.size_bytes):
             self._added_bytes += size_bytes
-            if not is_listed:  # the rest of its page is certainly in use
-                self._release_unused_cycles(size_bytes.bit_length())
+            self._release_unused_cycles(size_bytes.bit_length())
         self.entries[key] = _Entry(holder, base, size_bytes, earlier.other_bases if earlier else None)
 
     def find(self, value: object, space: SpaceKey) -> Base | None:
@@ -147,30 +99,13 @@ class _LoadedObjects:
             return None
         return entry.base if entry.base.space == space else (entry.other_bases or {}).get(space)
 
-    def resize(self, value: object, base: Base, size_bytes: int) -> None:
-        """Records that an object has outgrown the searches of its size class, if it has."""
+    def record_save(self, value: object, base: Base, size_bytes: int) -> None:
+        """Updates the entry of an object that has outgrown its size class, or must no longer be held weakly."""
         entry = self.entries.get(id(value))
-        if entry is not None and entry.base is base and size_bytes > 2 * entry.size_bytes:
+        if entry is None or entry.base is not base:
+            return
+        if size_bytes > 2 * entry.size_bytes or (base.unseen is not None and entry.holder is not value):
             self.add(value, base, size_bytes)
-
-    def forget(self, value: object, space: SpaceKey) -> None:
-        if (entry := self.entries.get(id(value))) is not None:
-            if entry.base.space == space:
-                entry.base = Base(("", ""))
-            elif entry.other_bases:
-                entry.other_bases.pop(space, None)
-
-    def sweep_when_idle(self, delay_s: float = IDLE_SWEEP_DELAY_MIN_S) -> None:
-        """Starts a series of sweeps on the running loop, which supersedes any earlier series."""
-
-        def sweep() -> None:
-            if timer is self._idle_sweep:
-                self._added_bytes = self._sweep_at_bytes + 1
-                self.sweep_if_due()
-                self.sweep_when_idle(min(2 * delay_s, IDLE_SWEEP_DELAY_MAX_S))
-
-        if len(self.entries) >= IDLE_SWEEP_ENTRIES_MIN and (loop := asyncio._get_running_loop()) is not None:
-            timer = self._idle_sweep = loop.call_later(delay_s, sweep, context=Context())
 
     def release_newest_if_unused(self) -> None:
         """Frees a discarded state before the next is decoded. Otherwise their number would trigger a collection."""
@@ -215,16 +150,4 @@ class _LoadedObjects:
         self._search_credits[size_class] = credit
 
 
-loaded_objects: Final = _LoadedObjects()
-
-
-def copy_if_possible(value: Any) -> Any:
-    """Returns `value` itself if it cannot be copied, or depends on its identity, as a sentinel does."""
-    try:
-        copy = deepcopy(value)
-    except Exception:
-        return value
-    with suppress(Exception):  # arrays compare by element, so that comparing their containers fails
-        if (copy == value) is False:
-            return value
-    return copy
+known_states: Final = _KnownStates()

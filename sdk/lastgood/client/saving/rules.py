@@ -1,0 +1,172 @@
+"""The rules that decide which version `Space.save` may replace.
+
+1. A state that the client has returned or saved is saved only if its space is still at that version.
+2. Any other value needs `base=`, the state from which it was derived. Without one, it can only fill a space that has no
+   state, or replace the last save of a handle that has never loaded.
+
+The saved value is the next base. The old base stays current only if it equals the value or has another class.
+"""
+
+from contextlib import suppress
+from copy import deepcopy
+from dataclasses import dataclass
+from typing import Any, Final, NoReturn, Protocol
+from weakref import WeakValueDictionary
+
+from lastgood.client.saving.bases import Base, Claim, LoadCounter, Refusals, SpaceKey
+from lastgood.client.saving.known_states import has_identity, known_states
+from lastgood.client.saving.loaded_states import NO_DEFAULT, StateHandle, StateTracker, last_saved_lvc
+from lastgood.encoding.codecs.anything import pack_anything
+from lastgood.encoding.frame import Unsavable
+from lastgood.errors import Conflict, MissingBase, Refused
+
+REFUSALS_MAX: Final = 3
+
+_load_counters: Final = WeakValueDictionary[SpaceKey, LoadCounter]()
+
+
+class _Saver(Protocol):
+    """The part of `StateSaver` that this module uses."""
+
+    memory: StateTracker
+    is_empty: bool
+    size_bytes: int
+
+
+class SaveRules:
+    """Applies the rules to the saves of one handle. The blocking client calls it in the program's threads."""
+
+    def __init__(self, space: StateHandle) -> None:
+        self._key = space._key
+        self._has_loaded = False
+        self.last_save: Base | None = Base(space._key)  # None once the handle has loaded, or has saved with a base
+
+    def record_load(self) -> None:
+        self._has_loaded = True
+        self.last_save = None
+
+    def record_resync(self, lvc: int) -> None:
+        if self.last_save is not None and self.last_save.lvc != lvc:
+            self.last_save = Base(self._key)
+
+    def claim(self, space: StateHandle, saver: _Saver, value: Any, named_base: Any) -> Claim:
+        """Returns what `value` may replace, and records its base. Raises MissingBase, without any effect.
+
+        `named_base` is the argument `base`, or NO_DEFAULT.
+        """
+        is_empty = saver.is_empty  # a save in another thread advances its bases first, so this is read first
+        recorded = known_states.find(value, self._key)
+        last_save = self.last_save
+        if named_base is NO_DEFAULT and last_save is not None and (recorded is None or recorded.writer is last_save):
+            claim = self._claim_last_save(last_save, recorded, is_empty=is_empty)
+        else:
+            claim = self._claim_base(value, recorded, named_base, is_empty=is_empty)
+            claim.successor_uid = space.uid if is_empty and not self._has_loaded else 0
+            self.last_save = claim.base.writer = None
+        claim.epoch = saver.memory.epoch if claim.lvc is None else max(claim.base.epoch, space._resynced_epoch)
+        if (refusals := claim.advanced[0].refusals) is not None:
+            claim.load_count = refusals.loads.count
+        if claim.saved is not recorded:
+            known_states.add(value, claim.saved, saver.size_bytes)
+        return claim
+
+    def _claim_last_save(self, last_save: Base, recorded: Base | None, *, is_empty: bool) -> _HandleClaim:
+        if last_save.lvc is None and not (is_empty or last_save.uncertain_tx_ids):
+            self._refuse_without_base(is_named=False)
+        saved = recorded or last_save.derive()
+        saved.writer = last_save
+        return _HandleClaim(last_save, saved, (saved, last_save), 0, keeps_migration_count=False)
+
+    def _claim_base(self, value: Any, recorded: Base | None, named_base: Any, *, is_empty: bool) -> _HandleClaim:
+        is_named = named_base is not NO_DEFAULT
+        base = known_states.find(named_base, self._key) if is_named else recorded
+        if base is None:
+            is_compared = is_named and not has_identity(named_base)
+            if not (is_compared or is_empty):
+                self._refuse_without_base(is_named=is_named)
+            base = Base(self._key)
+            return _HandleClaim(base, base, (base,), 0, equal_state=named_base if is_compared else NO_DEFAULT)
+        if base is recorded:
+            return _HandleClaim(base, base, (base,), 0)
+        is_conversion = base.unseen is not None and type(value) is not base.unseen.state_class
+        saved = base.derive(named_base if is_conversion and base.original is None else base.original)
+        if recorded is not None and recorded.parent is base:  # the program retries the same call
+            saved.uncertain_tx_ids = recorded.uncertain_tx_ids
+        return _HandleClaim(base, saved, (saved,) if _supersedes(value, named_base) else (base, saved), 0)
+
+    def _refuse_without_base(self, *, is_named: bool) -> NoReturn:
+        problem = (
+            "base= is not a current state that the client has returned or saved for this space"
+            if is_named
+            else "save() cannot tell which version this value replaces"
+        )
+        raise MissingBase(
+            f"space {self._key[1]}: {problem}; nothing was saved. Write save(value, base=state) with the loaded "
+            "state from which the value was derived, or put(value) to overwrite whatever is stored"
+        )
+
+
+@dataclass(slots=True)
+class _HandleClaim(Claim):
+    """The claim of a save by the program, which is told what to do after a refusal."""
+
+    load_count: int = 0  # that of the object's `Refusals` at the call
+
+    def explain_refusal(self, refusal: Refused) -> None:
+        base = self.base
+        if self._count_refusal(self.advanced[0]) >= REFUSALS_MAX:
+            raise MissingBase(
+                f"space {base.space[1]}: this state is outdated, and loading does not change that; nothing was saved. "
+                "Save the state that load() returns. If you refresh an object in place, write save(state, base=fresh)"
+            ) from refusal
+        if not isinstance(refusal, Conflict):
+            return
+        if base.lvc is not None and last_saved_lvc(base.space, base.uid) > base.lvc:
+            refusal.detail += "; this program's own save has outdated the state, and the saved value is the next base"
+        refusal.detail += ". Save the result of a new load() or pass it as base=, or use change()"
+
+    def _count_refusal(self, refused: Base) -> int:
+        refusals = refused.refusals
+        if refusals is None:
+            loads = _load_counters.setdefault(refused.space, LoadCounter())
+            refusals = refused.refusals = Refusals(loads, loads.count)
+        elif self.load_count > refusals.last_load_count:
+            refusals.last_load_count = refusals.loads.count
+            refusals.count += 1
+        return refusals.count
+
+
+def _supersedes(value: Any, base: Any) -> bool:
+    """Returns whether `base` lacks the changes in `value`, so that a later value from it would erase them."""
+    if type(value) is not type(base):
+        return False
+    if type(value).__eq__ is not object.__eq__:
+        with suppress(Exception):  # arrays compare by element
+            return bool(value != base)
+    with suppress(Unsavable):
+        return bytes(pack_anything(value)) != bytes(pack_anything(base))
+    return True
+
+
+def record_returned(state: object, base: Base, size_bytes: int) -> None:
+    """Records a state that `load`, `get` or `change` is about to return."""
+    if _load_counters and (loads := _load_counters.get(base.space)) is not None:
+        loads.count += 1
+    known_states.add(state, base, size_bytes)
+
+
+def copy_default(default: Any) -> Any:
+    """Returns a copy, which can have a base of its own.
+
+    Returns `default` itself if it cannot be copied, or depends on its identity, as a sentinel does.
+    """
+    if not has_identity(default):
+        return default
+    try:
+        copy = deepcopy(default)
+    except Exception:
+        return default
+    with suppress(Exception):  # arrays compare by element, so that comparing their containers fails
+        if (copy == default) is False:
+            return default
+    return (*copy,) if type(copy) is tuple else copy  # `deepcopy` returns a tuple of constants itself
