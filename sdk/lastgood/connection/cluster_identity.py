@@ -1,5 +1,6 @@
 """Checks that every node to which a client connects belongs to the same cluster, or to its successor."""
 
+from functools import lru_cache
 from typing import Final
 
 import aiohttp
@@ -62,6 +63,7 @@ def _split_identity(identity: str) -> list[str]:
     return identity.split(" ", 3) if " " in identity else ["", "", "", ""]
 
 
+@lru_cache  # each `Store.get` needs it
 def original_cluster_id(identity: str) -> str:
     """Returns the ID that a cluster shares with its successors, or an empty string if it is unknown."""
     return _split_identity(identity)[_ORIGINAL_ID_FIELD]

@@ -34,9 +34,8 @@ _SCALAR_TYPES: Final = frozenset({type(None), bool, int, float, complex, Decimal
 
 def has_identity(value: object) -> bool:
     """Python shares numbers, strings and the like within a program, so their identity says nothing of their origin."""
-    if type(value) in (tuple, frozenset):
-        return bool(value)
-    return type(value) not in _SCALAR_TYPES and not isinstance(value, Enum)
+    cls = type(value)
+    return bool(value) if cls in (tuple, frozenset) else cls not in _SCALAR_TYPES and not issubclass(cls, Enum)
 
 
 @dataclass(slots=True)
@@ -46,16 +45,11 @@ class _Entry:
     size_bytes: int
     other_bases: dict[SpaceKey, Base] | None = None  # for the further spaces to which the object was saved
 
-    @property
-    def reference_count(self) -> int:
-        return getrefcount(self.holder)
-
-    @property
     def is_unused(self) -> bool:
-        return type(self.holder) is not ref and self.reference_count <= _UNUSED_REFERENCE_COUNT
+        return getrefcount(self.holder) <= _UNUSED_REFERENCE_COUNT and type(self.holder) is not ref
 
 
-_UNUSED_REFERENCE_COUNT: Final = _Entry([], Base(("", "")), 0).reference_count
+_UNUSED_REFERENCE_COUNT: Final = getrefcount((_unused_entry := _Entry([], Base(("", "")), 0)).holder)
 
 
 class _KnownStates:
@@ -72,7 +66,7 @@ class _KnownStates:
 
     def add(self, value: object, base: Base, size_bytes: int) -> None:
         """Records an object, or replaces its base for that space."""
-        if not has_identity(value):
+        if type(value) is not dict and not has_identity(value):  # the first test only saves time
             return
         self.sweep_if_due()
         key = self._newest_key = id(value)
@@ -90,7 +84,10 @@ class _KnownStates:
         size_bytes = size_bytes * (1 if base.unseen is None else UNSEEN_SIZE_FACTOR) + ENTRY_BYTES
         if holder is value and (earlier is None or size_bytes > 2 * earlier.size_bytes):
             self._added_bytes += size_bytes
-            self._release_unused_cycles(size_bytes.bit_length())
+            size_class = size_bytes.bit_length()
+            self._search_credits[size_class] += SEARCHES_PER_LOAD
+            if self._search_credits[size_class] >= 1 and self._held_keys[size_class]:
+                self._release_unused_cycles(size_class)
         self.entries[key] = _Entry(holder, base, size_bytes, earlier.other_bases if earlier else None)
 
     def find(self, value: object, space: SpaceKey) -> Base | None:
@@ -111,7 +108,7 @@ class _KnownStates:
         """Frees a discarded state before the next is decoded. Otherwise their number would trigger a collection."""
         key = self._newest_key
         entry = self.entries.get(key)
-        if entry is not None and entry.is_unused:
+        if entry is not None and entry.is_unused():
             self.entries.pop(key, None)
             self._added_bytes -= entry.size_bytes
 
@@ -121,7 +118,7 @@ class _KnownStates:
         self._added_bytes = 0
         held_keys = defaultdict[int, list[int]](list)
         for key, entry in self.entries.copy().items():
-            if entry.is_unused:
+            if entry.is_unused():
                 self.entries.pop(key, None)
             elif type(entry.holder) is not ref and key != self._newest_key:
                 held_keys[entry.size_bytes.bit_length()].append(key)
@@ -130,7 +127,7 @@ class _KnownStates:
 
     def _release_unused_cycles(self, size_class: int) -> None:
         keys = self._held_keys[size_class]
-        credit = min(self._search_credits[size_class] + SEARCHES_PER_LOAD, SEARCHES_MAX)
+        credit = min(self._search_credits[size_class], SEARCHES_MAX)
         with suppress(ValueError, IndexError):  # no key is left; another thread may have taken the last one
             for _ in range(SEARCHES_MAX):
                 if credit < 1:
@@ -138,7 +135,7 @@ class _KnownStates:
                 key = keys.pop(self._rng.randrange(len(keys)))
                 if (entry := self.entries.get(key)) is None:
                     continue
-                if entry.is_unused:  # this needs no search
+                if entry.is_unused():  # this needs no search
                     self.entries.pop(key, None)
                     continue
                 del entry
