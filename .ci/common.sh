@@ -8,7 +8,7 @@ export PINS=${PINS:-required} # A pinned version that is unavailable must fail t
 # COMMAND:PACKAGE for Debian. A test that needs a missing command is skipped, and reports what is missing.
 GATE_TOOLS=(
   make:make git:git curl:curl gcc:build-essential ip:iproute2 nft:nftables mkfs.ext4:e2fsprogs promtool:prometheus
-  kubectl:kubernetes-client go:golang-go nginx:nginx-light chromium:chromium
+  kubectl:kubernetes-client nginx:nginx-light chromium:chromium
 )
 
 have() { command -v "$1" >/dev/null 2>&1; }
@@ -36,6 +36,21 @@ require_node() {
   [[ $version =~ ^v([0-9]+) ]] && ((BASH_REMATCH[1] >= major_min)) && have npm && return
   echo "the tests need Node.js $major_min or later and npm on the PATH; node is ${version:-not installed}" >&2
   return 1
+}
+
+# Debian's package is too old for the Go client, so this installs Go from conda-forge in .venv if the machine has none
+# that is new enough. Without micromamba, the tests of that client are skipped.
+provide_go() {
+  local version_min
+  version_min=$(sed -n 's/^go //p' examples/clients/go.mod)
+  [ -x .venv/go/bin/go ] && export PATH=$PWD/.venv/go/bin:$PATH
+  if ! printf '%s\n' "go$version_min" "$(go env GOVERSION 2>/dev/null)" | sort --check=quiet --version-sort; then
+    have micromamba || { echo "found neither Go $version_min nor micromamba: tests that need Go will be skipped"; return; }
+    micromamba create --yes --quiet --prefix "$PWD/.venv/go" --override-channels --channel conda-forge \
+      "go-nocgo>=$version_min" || return
+    export PATH=$PWD/.venv/go/bin:$PATH
+  fi
+  go -C examples/clients vet . # This also compiles the standard library, which could exceed the timeout of a test.
 }
 
 # Installs pyright in .venv for the test of the SDK's signatures, which is skipped without it.

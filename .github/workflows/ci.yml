@@ -25,6 +25,10 @@ jobs:
       - uses: actions/setup-node@v7
         with:
           node-version: 26
+      - uses: actions/setup-go@v6
+        with:
+          go-version-file: examples/clients/go.mod
+          cache: false
       - run: sudo env "PATH=$PATH" CI=true .ci/run
 
   # The two commands of the README, run by an ordinary user. deploy/install.py explains PINS.
@@ -121,4 +125,8 @@ jobs:
       - uses: actions/setup-node@v7
         with:
           node-version: 26
+      - uses: actions/setup-go@v6
+        with:
+          go-version-file: examples/clients/go.mod
+          cache: false
       - run: sudo env "PATH=$PATH" CI=true .ci/full ${{ matrix.part }}
