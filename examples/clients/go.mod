@@ -1,3 +1,3 @@
 module lastgood
 
-go 1.19
+go 1.26

@@ -33,17 +33,18 @@ export interface Client {
   ): Promise<StatesOf<Rooms>>;
 
   /** Saves up to 1,000 rooms in one request. Each save succeeds or fails independently, like `Room.save`.
-   * Returns the errors by room name. An error that is thrown applies to all rooms. */
+   * `bases` has the base of each state. Returns the errors by room name. An error that is thrown applies to all rooms. */
   saveBatch<Rooms extends readonly Room[]>(
     rooms: readonly [...Rooms],
     states: Readonly<StatesOf<Rooms>>,
+    options?: { bases?: readonly unknown[] | undefined },
   ): Promise<Map<string, Error>>;
 
   /** Lists the rooms whose names begin with `prefix`, ordered by name. */
   states<State = any>(prefix?: string, options?: ListOptions): Listing<State>;
 
-  /** Returns the state of a room, or `otherwise` if the room does not exist or has no state.
-   * Do not `put` a state that derives from the result, because that could undo a rollback. Use `Room.change`. */
+  /** Returns the state of a room, or a copy of `otherwise` if the room does not exist or has no state.
+   * Do not `put` a state that derives from the result, because that could undo a rollback. Use `Room.save` or `Room.change`. */
   get<State = any>(name: string): Promise<State | undefined>;
   get<State = any>(name: string, otherwise: State): Promise<State>;
 
@@ -86,11 +87,11 @@ export interface Listed<State = any> {
   state?: State;
   /** True if `state` is absent because of its size. */
   too_large?: boolean;
-  /** A handle at the listed version. `save` requires that the whole state was listed or has been loaded. */
+  /** A handle at the listed version, whose first save needs no base. `save` requires that the whole state was listed. */
   readonly room: Room;
 }
 
-/** A handle for the state of one space. Concurrent requests that share it must use `change`, or save the object that they loaded. */
+/** A handle for the state of one space. Concurrent requests may share it. */
 export interface Room<State = any> {
   /** Loads the state, calls `modify`, saves the result and returns it. Starts again after a conflict.
    * If no state has been saved yet, starts with a copy of `otherwise`, or throws `Refused` if that is omitted. */
@@ -101,10 +102,15 @@ export interface Room<State = any> {
   load(otherwise: State): Promise<State>;
   load<Default = undefined>(otherwise?: Default): Promise<State | Default>;
 
-  /** Throws `Outdated` if the room has changed since this object was loaded or last saved; for any other value, since
-   * this handle last loaded or saved. The handle's next load then counts for the refused object too.
-   * Throws `TypeError` if the state contains a `Map` or `Set` with entries. */
-  save(state: State): Promise<void>;
+  /** Saves an object that this client has returned or saved, or a value that was derived from `base`, which is such an
+   * object. Throws `Outdated` if the room has changed since that object was loaded or last saved. The saved value is the next base.
+   * Throws `MissingBase` for any other value, unless it fills an empty room or replaces the last save of a handle that has
+   * never loaded. Throws `TypeError` if the state contains a `Map` or `Set` with entries. */
+  save(state: State, options?: { base?: unknown }): Promise<void>;
+
+  /** Overwrites the state. Throws `Outdated` after a rollback that this handle has not loaded, and `Refused`
+   * (`precondition_required`) if the room has the `conditional` policy, which `Client.room` and `save` enable. */
+  put(state: State): Promise<void>;
 
   /** Deletes the room. Throws `Outdated` if it has changed since this handle last loaded or saved.
    * Succeeds if the room has already been deleted. */
@@ -137,10 +143,13 @@ export class Refused extends Error {
 
 /** The room has changed since it was loaded. Discard the state and load it again. */
 export class Outdated extends Error {
-  constructor(rolledBack: boolean);
-  /** If false, another client has saved, and you can apply your change again to the new state. */
+  constructor(rolledBack: boolean, message?: string);
+  /** If false, another state was saved, and you can apply your change again to the new state. */
   rolledBack: boolean;
 }
+
+/** `save` cannot tell which version a value replaces, and has saved nothing. This is a bug in the program: pass `base`. */
+export class MissingBase extends TypeError {}
 
 /** The calling task was started in the block of a guard that has failed, so it can never write to that room again. */
 export class UpdateRolledBack extends Error {}

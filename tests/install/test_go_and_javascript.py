@@ -15,6 +15,7 @@ import pytest
 
 from lastgood_server.tools.local import LocalCluster, free_ports
 from lastgood_server.tools.local_config import HOST
+from tests.go_toolchain import require_go
 from tests.install.conftest import ROOT
 from tests.system.contract_client import get_json
 from tests.system.users import listens
@@ -73,6 +74,11 @@ def cluster(tmp_path, monkeypatch):
         yield running
 
 
+@pytest.fixture
+def go():
+    require_go()
+
+
 def test_package_has_the_release_version_and_the_lock_file_names_no_registry():
     package = json.loads((ROOT / "examples/clients/package.json").read_text())
     assert package["version"] == tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
@@ -95,17 +101,16 @@ def test_npm_package_runs_the_manual_and_passes_strict_type_checks(cluster, sour
     Path("typed.mts").write_text((HERE / "typed_client.mts").read_text().replace(MANUAL_URL, url))
     run("node_modules/.bin/tsc", "--strict", "--module", "nodenext", "manual.mts", "typed.mts")
     run("node", "manual.mjs")
-    assert states(url) == {"bank": {"gold": 1}, "room-17": {"gold": 10}}
-    assert run("node", "typed.mjs") == "2 4 0 0.10\nnot_found 404\n"
+    assert states(url) == {"bank": {"gold": 1}, "room-17": {"gold": 10, "status": "open"}}
+    assert run("node", "typed.mjs") == "true false\nprecondition_required\n2 4 0 0.10\nnot_found 404\n"
 
 
-@needs("go")
-def test_go_module_runs_the_manual(cluster, tmp_path, monkeypatch):
+def test_go_module_runs_the_manual(go, cluster, tmp_path, monkeypatch):
     url = cluster.endpoints[0]
     for name, players in {"room-empty": [], "room-busy": ["ann"]}.items():
         get_json(f"{url}/v1/spaces/{name}", {}, "PUT")
         get_json(f"{url}/v1/spaces/{name}/state", {"players": players}, "PUT")
-    for name, value in {"GOCACHE": tmp_path / "cache", "GOPATH": tmp_path / "go", "GOPROXY": "off"}.items():
+    for name, value in {"GOPATH": tmp_path / "go", "GOPROXY": "off"}.items():
         monkeypatch.setenv(name, os.fspath(value))
     Path("main.go").write_text(f"""package main
     import ("context"; "errors"; "os"; "lastgood")

@@ -1,5 +1,5 @@
 // Uses every declaration of the JavaScript client. It must pass `tsc --strict`, and then run.
-import { connect, LongDecimal, Outdated, Refused, UnknownOutcome, type Room } from 'lastgood';
+import { connect, LongDecimal, MissingBase, Outdated, Refused, UnknownOutcome, type Room } from 'lastgood';
 
 interface Player { gold: number }
 
@@ -10,7 +10,9 @@ await Promise.all([1, 2].map((gold) => ann.change(async (state) => { state.gold 
 const [buyer] = await client.change([ann, shop], ([player, items]) => { player.gold -= items.splice(0).length; });
 const gold: number = await ann.guard('v2', 60, async () => (await ann.load(buyer)).gold, { lostS: 30 });
 const rooms: Room<Player>[] = [ann];
-const failures: Map<string, Error> = await client.saveBatch(rooms, rooms.map(() => ({ gold })));
+const failures: Map<string, Error> = await client.saveBatch(rooms, [{ gold }], { bases: [await ann.load()] });
+await ann.save({ gold }, { base: buyer }).catch((error: unknown) => console.log(error instanceof Outdated, error instanceof MissingBase));
+await ann.put({ gold }).catch((error: Refused) => console.log(error.code));
 for await (const { state, room } of client.states<number>('typed-', { where: 'gold > 0', path: '/gold' })) {
   for await (const { lvc } of room.watch({ signal: new AbortController().signal })) {
     console.log(state, lvc, failures.size, String(new LongDecimal('0.10')));

@@ -27,6 +27,7 @@ var (
 	prefix       = os.Args[1]
 	client       = &lastgood.Client{Nodes: os.Args[2:], Token: os.Getenv("TOKEN"), UseNumber: os.Getenv("FLOATS") == ""}
 	handles      = map[string]*lastgood.Room{}
+	loaded       = map[*lastgood.Room]*state{}
 	calls        atomic.Int64
 	listedRooms  []*lastgood.Room
 	listedNames  []string
@@ -119,9 +120,11 @@ func run(verb, names, argument string) (output []string, err error) {
 	case "existing":
 		_, err = client.Existing(ctx, prefix+argument)
 	case "load":
-		_, err = rooms[0].Load(ctx, &state{})
+		loaded[rooms[0]] = &state{}
+		_, err = rooms[0].Load(ctx, loaded[rooms[0]])
 	case "save":
-		err = rooms[0].Save(ctx, state{Gold: -1})
+		loaded[rooms[0]].Gold = -1
+		err = rooms[0].Save(ctx, loaded[rooms[0]])
 	case "list", "parts":
 		listedRooms, listedNames, listedStates = nil, nil, nil
 		visit := func(row lastgood.Listed) (err error) {

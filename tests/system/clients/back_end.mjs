@@ -4,6 +4,7 @@ import { connect, Outdated, UnknownOutcome } from './lastgood.mjs';
 
 const [prefix, ...nodes] = process.argv.slice(2);
 const client = connect(nodes, { token: process.env.TOKEN, pause: !process.env.NO_PAUSE }), handles = new Map();
+const loaded = new Map(); // the next base of each handle
 let calls = 0, listed = [];
 
 function describe(error) {
@@ -43,12 +44,14 @@ const commands = {
   pad: (rooms, bytes) => change(rooms, (states) => states.forEach((state) => { state.pad = 'x'.repeat(bytes); })),
   guarded: (rooms) => rooms[0].guard('v2', 600, () => change(rooms)),
   existing: async (_, name) => { await client.room(prefix + name, { create: false }); },
-  load: async ([room]) => { await room.load(); },
-  save: ([room]) => room.save({ gold: -1 }),
+  load: async ([room]) => { loaded.set(room, await room.load()); },
+  save: ([room]) => room.save(Object.assign(loaded.get(room), { gold: -1 })),
   list: (_, where) => list({ where }),
   parts: (_, path) => list({ path }),
   batch: async (_, gold) => {
-    const failures = await client.saveBatch(listed.map(({ room }) => room), listed.map(({ state }) => ({ ...state, gold: Number(gold) })));
+    const rooms = listed.map(({ room }) => room), states = listed.map(({ state }) => ({ ...state, gold: Number(gold) }));
+    const failures = await client.saveBatch(rooms, states, { bases: rooms.map((room) => loaded.get(room)) });
+    for (const [i, { space, room }] of listed.entries()) if (!failures.has(space)) loaded.set(room, states[i]);
     return [...failures].map(([name, error]) => `${name.slice(prefix.length)}=${describe(error)}`);
   },
   close: async () => { for (const { room } of listed) await room.delete(); },
@@ -58,7 +61,10 @@ const commands = {
   'bare-filter': (_, where) => list(where),
   'misnamed-filter': (_, filter) => list({ filter }),
   'no-default': ([room]) => room.change(() => {}),
-  overlap: async ([room]) => (await Promise.all([1, 2, 3].map((gold) => room.save({ gold }).then(() => 'saved', describe)))).sort(),
+  overlap: async ([room]) => {
+    const save = (state) => room.save(state, { base: loaded.get(room) }).then(() => loaded.set(room, state) && 'saved', describe);
+    return (await Promise.all([1, 2, 3].map((gold) => save({ gold })))).sort();
+  },
   later: (rooms) => new Promise((resolve) => change(rooms, () => { setTimeout(() => resolve(change(rooms))); })),
   impatient: async (_, name) => {
     const room = await connect(nodes, { patienceMs: 50 }).room(prefix + name);

@@ -42,7 +42,7 @@ func run(command string) (told any, err error) {
 		state.Gold++
 		fallthrough
 	case "save":
-		return state.Gold, room.Save(ctx, state)
+		return state.Gold, room.Save(ctx, &state)
 	case "copy":
 		return copyAs(new(any))
 	case "copy-typed":

@@ -4,6 +4,7 @@ package main
 import (
 	"context"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"io"
 	"net/http"
@@ -11,7 +12,9 @@ import (
 	"os"
 	"runtime"
 	"strings"
+	"sync"
 	"testing"
+	"time"
 
 	"driver/lastgood"
 )
@@ -26,7 +29,7 @@ func (s *store) state() string { return (*s)[len(*s)-1].state }
 func (s *store) add(state, txID string) { *s = append(*s, struct{ state, txID string }{state, txID}) }
 
 func (s *store) RoundTrip(request *http.Request) (*http.Response, error) {
-	status, body := 200, "{}"
+	status, body := 200, `{"size":1}`
 	switch {
 	case request.Method == "PUT" && request.Header.Get("If-Match") != s.etag():
 		status, body = 412, `{"code":"precondition_failed","status":412}`
@@ -81,69 +84,17 @@ func load[State any](room *lastgood.Room) *State {
 	return state
 }
 
-// newWorker returns a function that runs each job in the same new goroutine, and waits for it.
-func newWorker() func(job func()) {
-	jobs, done := make(chan func()), make(chan bool)
-	go func() {
-		for job := range jobs {
-			job()
-			done <- true
-		}
-	}()
-	return func(job func()) { jobs <- job; <-done }
-}
-
 type game struct {
 	Gold int
 	Name string `json:",omitempty"`
 }
 
-func byPointer(g *game) any     { return g }
-func byValue(g *game) any       { return *g }
-func byPointerCopy(g *game) any { copied := *g; return &copied }
-
-var (
-	forms  = []func(*game) any{byPointer, byValue, byPointerCopy}
-	counts = []int{10, 100, 600} // on either side of each limit of a handle
-)
-
-var kept []*game
-
-// byKeptPointer prevents the reuse of addresses, which would keep a handle below its limit.
-func byKeptPointer(g *game) any { kept = append(kept, g); return g }
+var global game
 
 func gold(amount int) string { return fmt.Sprintf(`{"Gold":%d}`, amount) }
 
-// expectOneWinner loads count states at one version, and then saves a coin with each.
-func expectOneWinner(count int, form func(*game) any, nextWorker func() func(func())) {
-	for _, step := range []int{1, count - 1} { // forward and backward
-		room, stored := open(gold(0))
-		games, workers := make([]*game, count), make([]func(func()), count)
-		for i := range games {
-			workers[i] = nextWorker()
-			workers[i](func() { games[i] = load[game](room) })
-		}
-		acknowledged := 0
-		for turn := 1; turn <= count; turn++ {
-			i := turn * step % count
-			games[i].Gold++
-			workers[i](func() {
-				if err := room.Save(ctx, form(games[i])); err == nil {
-					acknowledged++
-				} else {
-					expect("the error", err, lastgood.ErrConflict)
-				}
-			})
-		}
-		expect("the number of acknowledged saves", acknowledged, 1)
-		expect("the state", stored.state(), gold(1))
-	}
-}
-
-func earn(room *lastgood.Room, form func(*game) any) {
-	g := load[game](room)
-	g.Gold++
-	must(room.Save(ctx, form(g)))
+func expectMissingBase(err error) {
+	expect("the absence of a base", errors.Is(err, lastgood.ErrMissingBase), true)
 }
 
 // queue appends what it decodes.
@@ -163,16 +114,6 @@ type registry map[string]bool
 
 func (r registry) UnmarshalJSON([]byte) error { r["a"] = true; return nil }
 
-// probe counts how often it is encoded.
-type probe struct{ reads *int }
-
-func (p probe) MarshalJSON() ([]byte, error) {
-	if p.reads != nil {
-		*p.reads++
-	}
-	return []byte("{}"), nil
-}
-
 func heapBytes() int64 {
 	var stats runtime.MemStats
 	runtime.GC()
@@ -182,99 +123,76 @@ func heapBytes() int64 {
 
 var scenarios = map[string]func(){
 	"many-requests": func() {
-		for _, count := range counts {
-			for _, form := range forms {
-				expectOneWinner(count, form, newWorker)
-			}
-		}
-	},
-	"states-of-one-goroutine": func() {
-		worker := newWorker()
-		for _, count := range counts {
-			expectOneWinner(count, byPointer, func() func(func()) { return worker })
-		}
-	},
-	"slow-request": func() {
-		for _, count := range counts {
-			for _, form := range forms {
-				room, stored := open(gold(0))
-				slow := load[game](room)
-				for i := 0; i < count; i++ {
-					newWorker()(func() { earn(room, form) })
-				}
-				expect("the error", room.Save(ctx, form(slow)), lastgood.ErrConflict)
-				expect("the state", stored.state(), gold(count))
-			}
-		}
-	},
-	"very-slow-request": func() {
 		room, stored := open(gold(0))
-		slow := load[game](room)
-		for i := 0; i < 3000; i++ {
-			newWorker()(func() { earn(room, byValue) })
-			for other := 0; other < 64; other++ {
-				go func() {}()
-			}
+		games := make([]game, 600)
+		for i := range games {
+			_, err := room.Load(ctx, &games[i])
+			must(err)
+			games[i].Gold++
 		}
-		expect("the error", room.Save(ctx, *slow), lastgood.ErrConflict)
-		expect("the state", stored.state(), gold(3000))
+		runtime.GC()
+		must(room.Save(ctx, &games[300]))
+		for i := range games[:300] {
+			expect("the error", room.Save(ctx, &games[i]), lastgood.ErrConflict)
+		}
+		expect("the state", stored.state(), gold(1))
 	},
-	"autosave-beside-spectators": func() {
-		inTimer := func(job func()) { newWorker()(job) }
-		for _, run := range []func(func()){newWorker(), inTimer} {
-			for _, form := range forms {
-				room, stored := open(gold(0))
-				g := load[game](room)
-				for g.Gold < 300 {
-					g.Gold++
-					run(func() { must(room.Save(ctx, form(g))) })
-				}
-				for round := 0; round < 3; round++ {
-					for i := 0; i < 300; i++ {
-						newWorker()(func() { load[game](room) })
-					}
-					runtime.GC()
-					g.Gold++
-					run(func() { must(room.Save(ctx, form(g))) })
-				}
-				must(room.Save(ctx, g))
-				expect("the state", stored.state(), gold(303))
+	"reused-addresses": func() {
+		room, _ := open(gold(0))
+		for range 5 {
+			for range 300 {
+				load[game](room)
+			}
+			runtime.GC()
+			for range 300 {
+				expectMissingBase(room.Save(ctx, &game{}))
 			}
 		}
 	},
-	"copies-of-each-load": func() {
-		for _, form := range forms {
-			room, stored := open(gold(0))
-			for i := 0; i < 600; i++ {
-				earn(room, form)
-				if i%50 == 0 {
-					runtime.GC() // frees addresses for reuse
-				}
-			}
-			expect("the state", stored.state(), gold(600))
-		}
-	},
-	"refresh-of-forgotten-state": func() {
+	"kinds-of-variables": func() {
 		room, stored := open(gold(0))
-		g := load[game](room)
-		for i := 0; i < 600; i++ {
-			earn(room, byKeptPointer)
+		var server struct {
+			first  game
+			client lastgood.Client
 		}
-		expect("the error", room.Save(ctx, g), lastgood.ErrConflict)
-		g.Gold = load[game](room).Gold + 1
-		must(room.Save(ctx, g))
-		expect("the state", stored.state(), gold(601))
-	},
-	"retry-of-first-pointer-copy": func() {
-		room, stored := open(gold(0))
-		for i := 0; i < 600; i++ {
-			earn(room, byKeptPointer)
+		server.client.Nodes, server.client.HTTP = []string{"http://127.0.0.1"}, &http.Client{Transport: stored}
+		_, err := server.client.Get(ctx, "a", &server.first)
+		must(err)
+		var pointer *game
+		for _, variable := range []any{&global, &pointer, new(any), new(struct{})} {
+			_, err := room.Load(ctx, variable)
+			must(errors.Join(err, room.Save(ctx, variable)))
 		}
-		byKeptPointer(load[game](room))
-		expect("the error", room.Save(ctx, &game{Gold: 1}), lastgood.ErrConflict)
-		byKeptPointer(load[game](room))
-		must(room.Save(ctx, &game{}))
+		_, err = room.Load(ctx, &pointer)
+		must(errors.Join(err, room.Save(ctx, pointer)))
+		expectMissingBase(room.Save(ctx, &pointer.Gold))
+		expectMissingBase(room.Save(ctx, *pointer))
+		expectMissingBase(room.SaveFrom(ctx, pointer, *pointer))
 		expect("the state", stored.state(), gold(0))
+	},
+	"reload": func() {
+		type table struct {
+			sync.Mutex
+			Seats  map[string]int
+			Banned bool `json:",omitempty"`
+			Port   int  `json:"-"`
+		}
+		room, stored := open(`{"Seats":{"ann":1},"Banned":true}`)
+		plain, withDefault := load[table](room), &game{Name: "default"}
+		plain.Port = 80
+		plain.Lock()
+		stored.add(`{"Seats":{"bob":2}}`, "other")
+		for _, variable := range []any{withDefault, withDefault, plain} {
+			_, err := room.Load(ctx, variable)
+			must(err)
+		}
+		must(room.Save(ctx, plain))
+		plain.Unlock()
+		expect("the state", fmt.Sprint(stored.state(), plain.Port, withDefault.Name), `{"Seats":{"bob":2}}80default`)
+		stored.add(`{"Seats":5}`, "other")
+		_, err := room.Load(ctx, plain)
+		expect("the acceptance of a wrong type", err == nil, false)
+		expectMissingBase(room.Save(ctx, plain))
 	},
 	"single-decoding": func() {
 		const text = `{"Orders":["a"],"new":1}`
@@ -299,33 +217,16 @@ var scenarios = map[string]func(){
 		must(room.Save(ctx, &initialized))
 		expect("the state", stored.state(), `{"Names":{"a":true},"new":1}`)
 	},
-	"private-copy": func() {
-		type unit struct {
-			HP    int
-			Probe probe
-		}
-		room, stored := open(`[{"HP":1,"z":1},{"HP":2,"z":2}]`)
-		reads := 0
-		for i, live := 0, *load[[]unit](room); i < len(live); i++ {
-			live[i].Probe.reads = &reads
-		}
-		must(room.Save(ctx, []unit{{HP: 2}}))
-		expect("the number of reads of the live state", reads, 0)
-		expect("the state", stored.state(), `[{"HP":2,"Probe":{},"z":2}]`)
-	},
-	"displaced-state": func() {
+	"pointers-after-other-loads": func() {
 		const text = `[{"Gold":1,"z":1},{"Gold":2,"z":2}]`
 		room, stored := open(text)
-		load[[]*game](room)
-		displaced := load[[]*game](room)
-		for i := 0; i < 20; i++ {
+		first := load[[]*game](room)
+		for range 300 {
 			load[[]*game](room)
 		}
-		(*displaced)[0].Gold = 5
-		expect("the error", room.Save(ctx, displaced), lastgood.ErrConflict)
-		reloaded := load[[]*game](room)
-		(*reloaded)[0].Gold = 5
-		must(room.Save(ctx, reloaded))
+		runtime.GC()
+		(*first)[0].Gold = 5
+		must(room.Save(ctx, first))
 		expect("the state", stored.state(), strings.Replace(text, "1", "5", 1))
 	},
 	"cost-of-top-level-field": func() {
@@ -352,14 +253,32 @@ var scenarios = map[string]func(){
 		}
 	},
 	"discarded-loads": func() {
-		text := `{"new":1,"Items":[` + strings.Repeat(`{"Gold":1,"Name":"a name of about thirty letters"},`, 400) + `{}]}`
+		type node struct {
+			Name  string
+			World any `json:"-"`
+		}
+		type world struct {
+			Items []*node
+			Extra any
+		}
+		text := `{"Items":[` + strings.Repeat(`{"Name":"a name of about thirty letters"},`, 100) + `{"new":1}]}`
 		room, _ := open(text)
 		bytesBefore := heapBytes()
-		for i := 0; i < 300; i++ {
-			load[struct{ Items []game }](room)
+		for i := range 100 {
+			w := &world{}
+			if i%2 == 0 {
+				w.Extra = &node{}
+			}
+			_, err := room.Load(ctx, w)
+			must(err)
+			w.Items[0].World = w
 		}
-		if keptBytes := heapBytes() - bytesBefore; keptBytes > 50*int64(len(text)) {
-			fmt.Println("a handle keeps", keptBytes, "bytes for a state of", len(text))
+		// Cleanups run in the background after a collection.
+		for deadline := time.Now().Add(time.Minute); heapBytes()-bytesBefore > 30*int64(len(text)); {
+			if time.Now().After(deadline) {
+				fmt.Println("a client keeps", heapBytes()-bytesBefore, "bytes for a state of", len(text))
+				break
+			}
 		}
 		runtime.KeepAlive(room)
 	},

@@ -7,6 +7,8 @@ import (
 	"fmt"
 	"io"
 	"os"
+	"slices"
+	"strings"
 	"sync"
 	"time"
 
@@ -30,23 +32,28 @@ func must[T any](value T, err error) T {
 	return value
 }
 
-func report[T any](value T, err error) {
+func describe(value any, err error) string {
 	var refused *lastgood.Refused
 	switch {
 	case err == nil:
-		fmt.Println(value)
+		return fmt.Sprint(value)
 	case errors.Is(err, lastgood.ErrRolledBack):
-		fmt.Println("rolled back")
+		return "rolled back"
 	case errors.Is(err, lastgood.ErrConflict):
-		fmt.Println("conflict")
+		return "conflict"
+	case errors.Is(err, lastgood.ErrMissingBase):
+		return "missing base"
+	case errors.Is(err, lastgood.ErrUnknownOutcome):
+		return "unknown"
 	case errors.Is(err, lastgood.ErrRounded):
-		fmt.Println("rounded")
+		return "rounded"
 	case errors.As(err, &refused):
-		fmt.Println(refused.Code)
-	default:
-		fmt.Println(err)
+		return refused.Code
 	}
+	return err.Error()
 }
+
+func report[T any](value T, err error) { fmt.Println(describe(value, err)) }
 
 func printGold() {
 	var stored state
@@ -60,10 +67,12 @@ func printGold() {
 // writeAll writes in every possible way through the client and a new handle.
 func writeAll() {
 	other := must(client.Room(ctx, name))
-	must(other.Load(ctx, &state{}))
+	var base state
+	must(other.Load(ctx, &base))
 	report(true, client.Put(ctx, name, state{-1}))
-	report(true, other.Save(ctx, state{-1}))
-	report(client.SaveBatch(ctx, []*lastgood.Room{other}, []any{state{-1}}))
+	report(true, other.Put(ctx, state{-1}))
+	report(true, other.SaveFrom(ctx, state{-1}, &base))
+	report(client.SaveBatchFrom(ctx, []*lastgood.Room{other}, []any{state{-1}}, []any{&base}))
 	report(true, other.Change(ctx, &state{}, func() error { return nil }))
 	report(true, other.Delete(ctx))
 	report(client.Delete(ctx, name))
@@ -88,7 +97,7 @@ func main() {
 			must(room.Load(ctx, &loaded))
 			must(0, room.Save(ctx, &loaded))
 			loaded.Gold++
-			must(0, room.Save(ctx, loaded))
+			must(0, room.SaveFrom(ctx, loaded, &loaded))
 		}
 	case "shared":
 		room := must(client.Room(ctx, name))
@@ -122,105 +131,90 @@ func main() {
 		printGold()
 	case "refresh":
 		room := must(client.Room(ctx, name))
-		var game, changed state
-		must(room.Load(ctx, &game))
-		for round := 0; round < 2; round++ {
-			var fresh state
-			must(0, room.Change(ctx, &changed, func() error { changed.Gold++; return nil }))
-			must(room.Load(ctx, &state{}))
-			report("ok", room.Save(ctx, &game))
-			must(room.Load(ctx, &fresh))
-			game.Gold = fresh.Gold + 1
-			report("ok", room.Save(ctx, &game))
-		}
-		printGold()
-	case "refresh-and-pause":
-		room := must(client.Room(ctx, name))
-		var game, fresh, other state
-		must(room.Load(ctx, &game))
-		must(0, room.Change(ctx, &other, func() error { other.Gold++; return nil }))
-		report("ok", room.Save(ctx, &game))
-		must(room.Load(ctx, &fresh))
-		game = fresh
-		must(room.Load(ctx, &other))
-		other.Gold++
-		must(0, room.Save(ctx, &other))
-		report("ok", room.Save(ctx, &game))
-		printGold()
-	case "refresh-and-copy":
-		room := must(client.Room(ctx, name))
 		var game, fresh state
 		must(room.Load(ctx, &game))
 		must(0, room.Change(ctx, &fresh, func() error { fresh.Gold++; return nil }))
+		for range 3 {
+			report("ok", room.Save(ctx, &game))
+			report("ok", room.Save(ctx, &game))
+			must(room.Load(ctx, &fresh))
+			game = fresh
+		}
+		game.Gold++
+		report("ok", room.SaveFrom(ctx, &game, &fresh))
 		report("ok", room.Save(ctx, &game))
-		must(room.Load(ctx, &fresh))
-		game = fresh
-		report("ok", room.Save(ctx, game))
-		report("ok", room.Save(ctx, &game))
-	case "refresh-beside-a-spectator":
+		printGold()
+	case "shared-base":
 		room := must(client.Room(ctx, name))
-		var game, fresh state
-		var whole map[string]any
-		must(room.Load(ctx, &game))
-		must(0, room.Change(ctx, &whole, func() error { whole["gems"] = 7; return nil }))
-		report("ok", room.Save(ctx, &game))
-		hasLooked := make(chan bool)
-		go func() { hasLooked <- must(room.Load(ctx, &map[string]any{})) }()
-		<-hasLooked
-		must(room.Load(ctx, &fresh))
-		game = fresh
-		report("ok", room.Save(ctx, &game))
-		whole = nil
-		must(room.Load(ctx, &whole))
-		fmt.Println(whole["gems"])
-	case "initialized-interface":
+		var base state
+		must(room.Load(ctx, &base))
+		var requests sync.WaitGroup
+		outcomes := make([]string, 3)
+		for i := range outcomes {
+			requests.Go(func() { outcomes[i] = describe("ok", room.SaveFrom(ctx, state{base.Gold + 1}, &base)) })
+		}
+		requests.Wait()
+		slices.Sort(outcomes)
+		fmt.Println(strings.Join(outcomes, ","))
+		report("ok", must(client.SaveBatchFrom(ctx, []*lastgood.Room{room}, []any{state{11}}, []any{&base}))[name])
+		report(client.SaveBatch(ctx, []*lastgood.Room{room}, []any{state{11}}))
+	case "retry-of-a-copy": // the test makes the outcome of the first save unknown
 		room := must(client.Room(ctx, name))
+		var base state
+		must(room.Load(ctx, &base))
+		for range 3 {
+			report("ok", room.SaveFrom(ctx, state{base.Gold + 1}, &base))
+		}
+	case "put":
+		room := must(client.Room(ctx, name))
+		report("ok", room.Put(ctx, state{20}))
+		_ = must(client.Room(ctx, name)).Guard(ctx, "v2", 10*time.Minute, func() error {
+			return errors.Join(client.Put(ctx, name, state{-1}), errors.New("failed"))
+		})
+		report("ok", room.Put(ctx, state{30}))
 		must(room.Load(ctx, &state{}))
-		must(0, room.Save(ctx, map[string]any{"Wait": 5, "gems": 7}))
+		game := state{40}
+		report("ok", room.Put(ctx, &game))
+		report("ok", room.Save(ctx, &game))
+		err := room.Put(ctx, &game)
+		fmt.Println(describe("ok", err), strings.Contains(err.Error(), "use Change"))
+		printGold()
+	case "recreated": // the test deletes the room, or rolls back its creation, after the first line; it then closes stdin
+		var game state
+		must(must(client.Room(ctx, name)).Load(ctx, &game))
+		fmt.Println("loaded")
+		must(io.ReadAll(os.Stdin))
+		loading, fresh := must(client.Room(ctx, name)), must(client.Room(ctx, name))
+		must(loading.Load(ctx, &state{}))
+		report("ok", loading.Save(ctx, &game))
+		report("ok", fresh.Save(ctx, &game))
+	case "missing-room":
+		var ann, bob state
+		must(client.Get(ctx, name+"-new", &ann))
+		must(client.Get(ctx, name+"-new", &bob))
+		room := must(client.Room(ctx, name+"-new"))
+		report("ok", room.Save(ctx, &ann))
+		report("ok", room.Save(ctx, &bob))
+	case "listed":
+		must(0, client.States(ctx, name, "", func(row lastgood.Listed) error {
+			var listed state
+			must(0, row.Decode(&listed))
+			report("ok", row.Room.Save(ctx, state{listed.Gold + 1}))
+			report("ok", row.Room.Save(ctx, state{listed.Gold + 2}))
+			return nil
+		}))
+		printGold()
+	case "initialized-interface":
+		must(0, client.Put(ctx, name, map[string]any{"Wait": 5, "gems": 7}))
+		room := must(client.Room(ctx, name))
 		match := struct{ Wait fmt.Stringer }{new(time.Duration)}
 		must(room.Load(ctx, &match))
+		report("ok", room.Save(ctx, &match))
+		must(client.Get(ctx, name, &match))
 		report("ok", room.Save(ctx, &match))
 		var whole map[string]any
 		must(room.Load(ctx, &whole))
 		fmt.Println(match.Wait, whole["gems"])
-	case "copy":
-		room := must(client.Room(ctx, name))
-		var game state
-		must(room.Load(ctx, &game))
-		saved := make(chan error)
-		game.Gold++
-		must(0, room.Save(ctx, &state{game.Gold}))
-		game.Gold++
-		go func() { saved <- room.Save(ctx, game) }()
-		must(0, <-saved)
-		game.Gold += 2
-		must(0, room.Save(ctx, &game))
-		printGold()
-	case "purchase-as-copy":
-		room := must(client.Room(ctx, name))
-		var game, loaded state
-		must(room.Load(ctx, &game))
-		must(room.Load(ctx, &loaded))
-		must(0, room.Save(ctx, state{loaded.Gold + 1}))
-		report("ok", room.Save(ctx, &game))
-	case "shared-by-value":
-		room := must(client.Room(ctx, name))
-		maySave, done := make(chan bool), make(chan bool)
-		for request := 0; request < 3; request++ {
-			go func() {
-				var loaded state
-				done <- must(room.Load(ctx, &loaded))
-				<-maySave
-				loaded.Gold++
-				report("ok", room.Save(ctx, loaded))
-				done <- true
-			}()
-			<-done
-		}
-		for request := 0; request < 3; request++ {
-			maySave <- true
-			<-done
-		}
 	case "guard": // the test aborts the update after the first line, and then closes stdin
 		err := must(client.Room(ctx, name)).Guard(ctx, "v2", 10*time.Minute, func() error {
 			report(true, client.Put(ctx, name, state{20}))

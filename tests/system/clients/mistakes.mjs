@@ -1,11 +1,13 @@
 // Usage: mistakes.mjs SCENARIO URL NAME. Prints a line for the outcome of each step.
 import { once } from 'node:events';
-import { connect, Outdated, UpdateRolledBack } from './lastgood.mjs';
+import { connect, MissingBase, Outdated, UnknownOutcome, UpdateRolledBack } from './lastgood.mjs';
 
 const [scenario, url, name] = process.argv.slice(2);
 const client = connect([url]);
 function describe(error) {
   if (error instanceof Outdated) return error.rolledBack ? 'rolled back' : 'conflict';
+  if (error instanceof MissingBase) return 'missing base';
+  if (error instanceof UnknownOutcome) return 'unknown';
   return error instanceof UpdateRolledBack ? 'failed guard' : error.code ?? error.name;
 }
 const report = async (step) => console.log(String(await step().catch(describe) ?? 'ok'));
@@ -15,10 +17,11 @@ const printGold = () => report(async () => (await client.get(name))?.gold ?? 'mi
 // Writes in every possible way through the client and a new handle.
 async function writeAll() {
   const other = await client.room(name);
-  await other.load();
+  const base = await other.load();
   await report(() => client.put(name, { gold: -1 }));
-  await report(() => other.save({ gold: -1 }));
-  await report(() => client.saveBatch([other], [{ gold: -1 }]));
+  await report(() => other.put({ gold: -1 }));
+  await report(() => other.save({ gold: -1 }, { base }));
+  await report(() => client.saveBatch([other], [{ gold: -1 }], { bases: [base] }));
   await report(() => other.change(earn));
   await report(() => other.delete());
   await report(() => client.delete(name));
@@ -75,85 +78,83 @@ const scenarios = {
   async refresh() {
     const room = await client.room(name);
     const game = await room.load();
-    for (let round = 0; round < 2; round++) {
-      await room.change(earn);
-      await room.load();
+    await room.change(earn);
+    for (let round = 0; round < 3; round++) {
+      await report(() => room.save(game));
       await report(() => room.save(game));
       Object.assign(game, await room.load());
-      earn(game);
-      await report(() => room.save(game));
     }
-    await printGold();
-  },
-
-  async 'refresh-and-pause'() {
-    const room = await client.room(name);
-    const game = await room.load();
-    await room.change(earn);
-    await report(() => room.save(game));
-    Object.assign(game, await room.load());
-    const other = await room.load();
-    earn(other);
-    await room.save(other);
-    await report(() => room.save(game));
-    await printGold();
-  },
-
-  async 'refresh-and-copy'() {
-    const room = await client.room(name);
-    const game = await room.load();
-    await room.change(earn);
-    await report(() => room.save(game));
-    Object.assign(game, await room.load());
-    await report(() => room.save({ ...game }));
-    await report(() => room.save(game));
-  },
-
-  async copy() {
-    const room = await client.room(name);
-    const game = await room.load();
-    for (let round = 0; round < 2; round++) {
-      earn(game);
-      await room.save({ ...game });
-      earn(game);
-      await room.save(game);
-    }
-    await printGold();
-  },
-
-  async 'purchase-as-copy'() {
-    const room = await client.room(name);
-    const game = await room.load();
-    await room.save({ gold: (await room.load()).gold + 1 });
-    await report(() => room.save(game));
-  },
-
-  // From the save onward, these are also the calls of one task that loads again, and saves a copy and then the original.
-  async 'load-during-autosave'() {
-    const room = await client.room(name);
-    const game = await room.load();
-    await room.save(game);
-    const request = await room.load();
     earn(game);
-    await room.save({ ...game });
-    earn(request);
-    await report(() => room.save(request));
+    await report(async () => room.save(game, { base: await room.load() }));
+    await report(() => room.save(game));
+    await printGold();
   },
 
-  async 'other-handle'() {
-    const [first, second, unrelated] = await Promise.all([name, name, `${name}-other`].map((each) => client.room(each)));
-    const state = await first.load();
-    await unrelated.load();
-    await unrelated.save({ gold: 0 });
-    await report(() => unrelated.save(state));
-    await first.change(earn);
-    await second.load();
-    await report(() => second.save(state));
-    await first.load();
-    await first.delete();
-    const recreated = await client.room(name);
-    await recreated.load();
-    await report(() => recreated.save(state));
+  async 'shared-base'() {
+    const room = await client.room(name);
+    const base = Object.freeze(await room.load());
+    const outcomes = await Promise.all([1, 2, 3].map(() => room.save({ gold: base.gold + 1 }, { base }).then(() => 'ok', describe)));
+    console.log(outcomes.sort().join());
+    await report(async () => describe((await client.saveBatch([room], [{ gold: 11 }], { bases: [base] })).get(name)));
+    await report(() => client.saveBatch([room], [{ gold: 11 }]));
+  },
+
+  // The test makes the outcome of the first save unknown.
+  async 'retry-of-a-copy'() {
+    const room = await client.room(name);
+    const base = await room.load();
+    for (let round = 0; round < 3; round++) await report(() => room.save({ gold: base.gold + 1 }, { base }));
+  },
+
+  async put() {
+    const room = await client.room(name);
+    await report(() => room.put({ gold: 20 }));
+    await (await client.room(name)).guard('v2', 600, () => client.put(name, { gold: -1 }).then(() => Promise.reject())).catch(() => {});
+    await report(() => room.put({ gold: 30 }));
+    await room.load();
+    const game = { gold: 40 };
+    await report(() => room.put(game));
+    await report(() => room.save(game));
+    await room.put(game).catch((error) => console.log(error.code, error.message.includes('use change')));
+    await printGold();
+  },
+
+  // The test deletes the room, or rolls back its creation, after the first line. It then closes stdin.
+  async recreated() {
+    const game = await (await client.room(name)).load();
+    console.log('loaded');
+    await once(process.stdin.resume(), 'end');
+    const [loading, fresh] = [await client.room(name), await client.room(name)];
+    await loading.load();
+    await report(() => loading.save(game));
+    await report(() => fresh.save(game));
+  },
+
+  async 'missing-room'() {
+    const newPlayer = { gold: 0 };
+    const [ann, bob] = [await client.get(`${name}-new`, newPlayer), await client.get(`${name}-new`, newPlayer)];
+    const room = await client.room(`${name}-new`);
+    await report(() => room.save(ann));
+    await report(() => room.save(bob));
+  },
+
+  async listed() {
+    const { value: row } = await client.states(name).next();
+    await report(() => row.room.save({ gold: row.state.gold + 1 }));
+    await report(() => row.room.save({ gold: row.state.gold + 2 }));
+    await printGold();
+  },
+
+  async primitives() {
+    const room = await client.room(`${name}-count`);
+    const nothing = await room.load();
+    await report(() => room.save(1, { base: nothing }));
+    await report(() => room.save(1, { base: nothing }));
+    await report(() => room.save(2));
+    await report(() => room.save(2, { base: 1 }));
+    await report(() => room.save(2, { base: 1 }));
+    await report(() => room.save(3, { bsae: 2 }));
+    await report(() => room.load());
   },
 
   async defaults() {
@@ -230,13 +231,13 @@ const scenarios = {
   async collections() {
     const room = await client.room(name);
     const printPath = (error) => console.log(error.name, error.message.split(' would be saved')[0]);
-    await room.load();
-    await room.save({ teams: [{}, { tags: new Set([1]) }] }).catch(printPath);
+    const base = await room.load();
+    await room.save({ teams: [{}, { tags: new Set([1]) }] }, { base }).catch(printPath);
     await room.change((state) => { state.players = new Map([['ann', 1]]); }).catch(printPath);
     await client.saveBatch([room], [new Set([1])]).catch(printPath);
     await client.put(name, { players: new Map([['ann', 1]]) }).catch(printPath);
     await printGold();
-    await report(() => room.save({ empty: new Map(), tags: Object.assign(new Set([1]), { toJSON: () => [1] }) }));
+    await report(() => room.save({ empty: new Map(), tags: Object.assign(new Set([1]), { toJSON: () => [1] }) }, { base }));
   },
 
   async 'outliving-task'() {

@@ -7,7 +7,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"log"
 	"math/rand"
 	"net/http"
 	"net/http/httptest"
@@ -35,6 +34,7 @@ func (s store) RoundTrip(request *http.Request) (*http.Response, error) {
 		for _, save := range body.Saves {
 			s[save.Space] = string(save.State)
 		}
+		response.WriteString(`{"saved":[{"etag":"\"1-1-1\""},{"etag":"\"1-1-1\""}]}`)
 	} else if strings.HasSuffix(request.URL.Path, "/state") {
 		if request.Method == "PUT" {
 			body, err := io.ReadAll(request.Body)
@@ -43,7 +43,7 @@ func (s store) RoundTrip(request *http.Request) (*http.Response, error) {
 		}
 		response.WriteString(s[strings.Split(request.URL.Path, "/")[3]])
 	} else {
-		response.WriteString("{}")
+		response.WriteString(`{"size":1}`)
 	}
 	return response.Result(), nil
 }
@@ -141,9 +141,7 @@ func expectOne[State any](stored, expected string, modify func(State) State) {
 		both = "null"
 	}
 	expect("["+stored+",null]", both, func(a, _ *State) { *a = modify(*a) })
-	if expected != "" {
-		expectSaves(stored, expected, 0, func(s *State) any { *s = modify(*s); return s }, func(s *State) any { return s })
-	}
+	expectSaves(stored, expected, func(s *State) any { *s = modify(*s); return s }, func(s *State) any { return s })
 }
 
 func replacedValues() {
@@ -253,21 +251,47 @@ func randomChanges() {
 	}
 }
 
-// expectSaves loads a state, and saves what each edit returns. The saves must warn as often as specified.
-func expectSaves[State any](stored, expected string, warningCount int, edits ...func(*State) any) {
-	var warnings strings.Builder
-	log.SetOutput(&warnings)
+type filler func(*lastgood.Client, *lastgood.Room, any) error
+
+func byLoad(_ *lastgood.Client, room *lastgood.Room, state any) error {
+	_, err := room.Load(context.Background(), state)
+	return err
+}
+
+func byGet(client *lastgood.Client, _ *lastgood.Room, state any) error {
+	_, err := client.Get(context.Background(), "a", state)
+	return err
+}
+
+func byChange(_ *lastgood.Client, room *lastgood.Room, state any) error {
+	return room.Change(context.Background(), state, func() error { return nil })
+}
+
+func expectSaves[State any](stored, expected string, edits ...func(*State) any) {
+	expectSavesAfter(byLoad, stored, expected, edits...)
+	expectSavesAfter(byChange, stored, expected, edits...)
+}
+
+// expectSavesAfter fills a state, and saves what each edit returns. An empty expectation means that a save is ambiguous.
+func expectSavesAfter[State any](fill filler, stored, expected string, edits ...func(*State) any) {
 	ctx, states := context.Background(), store{"a": stored}
 	client := &lastgood.Client{Nodes: []string{"http://127.0.0.1"}, HTTP: &http.Client{Transport: states}}
 	room, _ := client.Existing(ctx, "a")
 	var state State
-	_, err := room.Load(ctx, &state)
-	must(err)
+	must(fill(client, room, &state))
 	for _, edit := range edits {
-		must(room.Save(ctx, edit(&state)))
+		before := states["a"]
+		err := room.SaveFrom(ctx, edit(&state), &state)
+		if errors.Is(err, lastgood.ErrAmbiguous) && states["a"] == before {
+			if expected != "" {
+				fmt.Println(stored, "was not saved as", expected, err)
+			}
+			return
+		}
+		must(err)
 	}
-	if !reflect.DeepEqual(parse(states["a"]), parse(expected)) || strings.Count(warnings.String(), "\n") != warningCount {
-		fmt.Println(stored, "was saved as", states["a"], "instead of", expected, warnings.String())
+	if expected == "" || !reflect.DeepEqual(parse(states["a"]), parse(expected)) {
+		fmt.Println(stored, "was saved as", states["a"], "instead of", expected)
 	}
 }
 
@@ -275,25 +299,42 @@ func saves() {
 	const stored = `{"gold":1,"gems":12.345678901234567891,"bag":[{"id":1,"rune":"a"},{"id":2,"rune":"b"}]}`
 	earn := func(p *player) any { p.Gold++; return p }
 	swap := func(p *player) any { p.Bag[0], p.Bag[1] = p.Bag[1], p.Bag[0]; return *p }
-	expectSaves(stored, `{"gold":3,"gems":12.345678901234567891,"bag":[{"id":2,"rune":"b"},{"id":1,"rune":"a"}]}`, 0,
-		earn, swap, earn)
-	expectSaves(stored, `{"gems":12.345678901234567891}`, 0, func(*player) any { return &player{} })
-	expectSaves(`{"x":1,"GOLD":1,"y":[2]}`, `{"x":1,"y":[2]}`, 0, earn, earn, func(*player) any { return player{} })
-	expectSaves(`{"x":1}`, `null`, 0, func(*player) any { return (*player)(nil) })
-	expectSaves(stored, `{"gold":1}`, 0, func(p *player) any { return p.wallet })
-	expectSaves(stored, `{"gold":1,"gems":12.345678901234567891,"bag":[{"id":1,"rune":"a"},{"id":2}]}`, 0,
+	for _, fill := range []filler{byLoad, byGet, byChange} {
+		expectSavesAfter(fill, stored, `{"gold":3,"gems":12.345678901234567891,"bag":[{"id":2,"rune":"b"},{"id":1,"rune":"a"}]}`,
+			earn, swap, earn)
+		expectSavesAfter(fill, stored, `{"gems":12.345678901234567891}`, func(*player) any { return &player{} })
+		expectSavesAfter(fill, `{"x":1,"GOLD":1,"y":[2]}`, `{"x":1,"y":[2]}`, earn, earn, func(*player) any { return player{} })
+		expectSavesAfter(fill, `{"x":1}`, `null`, func(*player) any { return (*player)(nil) })
+		expectSavesAfter(fill, `{"gems":5,"bag":[{"n":1,"rune":"a"},{"n":2,"rune":"b"}]}`, "",
+			func(p *player) any { p.Bag = []item{{N: 7}, {N: 8}}; return p })
+		expectSavesAfter(fill, `[{"Name":"a","z":1},{"Name":"b","z":2},{"Name":"c"}]`, `[{"Name":"b","z":2},{"Name":"c"}]`,
+			func(s *[]*unit) any { *s = (*s)[1:]; return s })
+	}
+	expectSaves(stored, `{"gold":1,"gems":12.345678901234567891,"bag":[{"id":1,"rune":"a"},{"id":2}]}`,
 		func(p *player) any { p.Bag = p.Bag[:1]; return p },
 		func(p *player) any { p.Bag = append(p.Bag, item{ID: 2}); return p })
-	expectSaves(`{"gems":5,"bag":[{"n":1,"rune":"a"},{"n":2,"rune":"b"}]}`, `{"gems":5,"bag":[{"n":7},{"n":8}]}`, 1,
-		func(p *player) any { p.Bag = []item{{N: 7}, {N: 8}}; return p })
-	expectSaves(`{"hand":{"n":1,"x":1}}`, `{"extra":{"n":2,"x":1}}`, 0,
+	expectSaves(`{"hand":{"n":1,"x":1}}`, `{"extra":{"n":2,"x":1}}`,
 		func(p *player) any { p.Hand, p.Extra = nil, p.Hand; return p },
 		func(p *player) any { p.Extra.(*item).N++; return p })
-	expectSaves(`[{"X":1,"z":1},{"X":2,"z":2}]`, `[{"X":2}]`, 1, func(s *[]unit) any { (*s)[0].X++; return (*s)[:1] })
+	expectSaves(`[{"X":1,"z":1},{"X":2,"z":2}]`, "", func(s *[]unit) any { (*s)[0].X++; return (*s)[:1] })
+}
+
+func savesOfOtherTypes() {
+	saveJSON := func(text string) func(*player) any { return func(*player) any { return parse(text) } }
+	const stored = `{"gold":1,"gems":2,"hand":{"n":1,"x":1},"bag":[{"kind":"axe","x":2},{"kind":"cap","x":3}]}`
+	expectSaves(stored, `{"gold":1,"gems":2}`, func(p *player) any { return p.wallet })
+	expectSaves(stored, `{"gems":2,"hand":{"n":5,"x":1},"bag":[{"kind":"cap","x":3}]}`,
+		saveJSON(`{"new":1,"hand":{"n":2},"bag":[{"kind":"axe"},{"kind":"cap"}]}`), saveJSON(`{"hand":{"n":5},"bag":[{"kind":"cap"}]}`))
+	expectSaves(stored, `{"gems":7,"hand":{"n":1,"x":8}}`, saveJSON(`{"gems":7,"hand":{"n":1,"x":8}}`))
+	expectSaves(`{"gems":2,"x":1}`, `{"Gems":7,"x":1}`, saveJSON(`{"Gems":7}`))
+	expectSaves(stored, "", saveJSON(`{"bag":[{"kind":"bow"},{"kind":"cap"}]}`))
+	expectSaves(stored, "", saveJSON(`{"gold":"much"}`))
+	expectSaves(`{"gems":2}`, "", saveJSON(`[1]`))
 }
 
 func main() {
 	saves()
+	savesOfOtherTypes()
 	examples()
 	replacedValues()
 	valuesWithoutIdentity()

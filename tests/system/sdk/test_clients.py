@@ -22,8 +22,11 @@ from lastgood_server.tools.cli.main import cli
 from lastgood_server.tools.local import LocalCluster, free_ports
 from lastgood_server.tools.local_config import HOST
 from tests.compat.releases import LAST, RECORDS
+from tests.go_toolchain import GO_VERSION, require_go
 from tests.system.contract_client import Client, Reply
 from tests.system.proxies import Meddler, nginx
+from tests.system.sdk.save_rules_model import run_random_programs
+from tests.tiers import slow_after
 from tests.waiting import until
 
 pytestmark = pytest.mark.cluster
@@ -50,17 +53,19 @@ def clients(*paths: Path):
 
 def build(client: Path, source: str, tmp_path: Path) -> list:
     """Returns the command that runs a program with this source and client."""
-    program = {".mjs": "node", ".go": "go"}[client.suffix]
-    if shutil.which(program) is None:
-        pytest.skip(f"{program} is not on the PATH")
+    if client.suffix == GO.suffix:
+        require_go()
+    elif shutil.which("node") is None:
+        pytest.skip("node is not on the PATH")
     (tmp_path / f"driver{client.suffix}").write_text(source, encoding="utf-8")
-    if program == "node":
+    if client.suffix == JAVASCRIPT.suffix:
         shutil.copy(client, tmp_path)
         return ["node", tmp_path / "driver.mjs"]
     (tmp_path / "lastgood").mkdir()
     shutil.copy(client, tmp_path / "lastgood")
-    (tmp_path / "go.mod").write_text("module driver\n\ngo 1.19\n")
-    settings = {"GOCACHE": str(tmp_path.parent / "go"), "GOPATH": str(tmp_path / "path"), "GOFLAGS": "-buildvcs=false"}
+    (tmp_path / "go.mod").write_text(f"module driver\n\ngo {GO_VERSION}\n")
+    # The user's build cache is kept, because compiling the standard library takes a minute.
+    settings = {"GOPATH": str(tmp_path / "path"), "GOFLAGS": "-buildvcs=false"}
     subprocess.run(["go", "build", "-o", "driver"], cwd=tmp_path, env=os.environ | settings, check=True)
     return [tmp_path / "driver"]
 
@@ -287,6 +292,22 @@ def test_save_with_an_unknown_outcome_can_be_retried(do, meddler, room):
     meddler.once(SAVE, refuse(507, "storage_full"))  # true of this attempt only
     assert do("earn save earn") == ["unknown", "2", "3"]
     assert room.load().headers["x-lastgood-lvc"] == "3"
+
+
+def lose_outcome(meddler) -> None:
+    """Applies the next save, but makes its outcome unknown."""
+    meddler.once(SAVE, lose_answer())
+    meddler.once(SAVE, refuse(507, "storage_full"))
+
+
+@clients(*TODAY)
+def test_state_continues_from_its_own_saves_with_unknown_outcomes(do, meddler, room):
+    lose_outcome(meddler)
+    assert do("earn earn") == ["unknown", "3"]
+    lose_outcome(meddler)
+    assert do("earn") == ["unknown"]
+    room.save({"gold": 20})
+    assert do("earn load") == ["conflict", "20"]
 
 
 @clients(*TODAY)
@@ -843,31 +864,60 @@ def test_go_get_reports_a_rounded_number(scenario_command, rooms):
         ("sequential", []),
         ("shared", ["ok", "conflict", "conflict", "11"]),
         ("concurrent", ["18"]),
-        ("refresh", ["conflict", "ok", "conflict", "ok", "14"]),
-        ("refresh-and-pause", ["conflict", "conflict", "12"]),
-        ("refresh-and-copy", ["conflict", "ok", "ok"]),
-        ("copy", ["14"]),
-        ("purchase-as-copy", ["conflict"]),
+        ("refresh", ["conflict"] * 4 + ["missing base", "conflict", "ok", "ok", "12"]),
+        ("shared-base", ["conflict,conflict,ok", "conflict", "missing base"]),
+        ("put", ["ok", "rolled back", "ok", "ok", "precondition_required true", "40"]),
+        ("missing-room", ["ok", "conflict"]),
+        ("listed", ["ok", "missing base", "11"]),
     ],
 )
-def test_state_is_saved_only_at_the_version_that_it_was_loaded_at(scenario_command, scenario, lines):
+def test_state_is_saved_only_at_the_version_of_its_base(scenario_command, scenario, lines):
     assert run_scenario(scenario_command(scenario)) == (lines, 0)
 
 
 @pytest.mark.slow
-@scenarios_of(GO)
-@pytest.mark.parametrize(
-    ("scenario", "lines"),
-    [("refresh-beside-a-spectator", ["conflict", "ok", "7"]), ("initialized-interface", ["ok", "5ns 7"])],
-)
-def test_go_keeps_undeclared_fields(scenario_command, scenario, lines):
-    assert run_scenario(scenario_command(scenario)) == (lines, 0)
+def test_equal_copy_counts_as_a_retry_only_after_an_unknown_outcome(scenario_command, rooms, meddler):
+    lose_outcome(meddler)
+    assert run_scenario(scenario_command("retry-of-a-copy")) == (["unknown", "ok", "conflict"], 0)
+    assert rooms[0].load().headers["x-lastgood-lvc"] == "2"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_rolled_back", [False, True], ids=["deleted", "rolled-back"])
+def test_old_state_fills_a_recreated_room_unless_a_rollback_deleted_it(scenario_command, rooms, prefix, is_rolled_back):
+    api, room = rooms[0].api, rooms[0]
+    api.good("DELETE", room.path)
+    api.good("POST", "/v1/snapshots", {"prefix": prefix, "label": f"{prefix}before"})
+    api.good("PUT", f"{room.path}/state?create=true", {"gold": -1})
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+    with subprocess.Popen(scenario_command("recreated"), **pipes) as process:
+        assert process.stdout.readline() == "loaded\n"
+        if is_rolled_back:
+            api.good("POST", "/v1/rollbacks", {"prefix": prefix, "to": f"@{prefix}before"})
+        else:
+            api.good("DELETE", room.path)
+        assert process.communicate()[0].splitlines() == ["rolled back", "rolled back" if is_rolled_back else "ok"]
+
+
+@pytest.mark.slow
+@scenarios_of(JAVASCRIPT)
+def test_base_without_an_identity_is_compared_by_value(scenario_command):
+    lines, _ = run_scenario(scenario_command("primitives"))
+    assert lines == ["ok", "conflict", "missing base", "ok", "conflict", "TypeError", "2"]
+
+
+@pytest.mark.parametrize("client", TODAY, ids=client_id)
+@pytest.mark.parametrize("seed", slow_after(1, range(4)))
+def test_random_programs_follow_the_two_rules(client, seed, built, room, whole):
+    with driven(built(client, "programs"), room.name, whole.endpoints) as driver:
+        outcomes = run_random_programs(driver, room.api, room.name, random.Random(seed), hides_fields=client == GO)
+    assert outcomes == {"ok", "conflict", "rolled back", "missing base"}
 
 
 @pytest.mark.slow
 @scenarios_of(GO)
-def test_go_recognizes_a_value_by_its_goroutine(scenario_command):
-    assert run_scenario(scenario_command("shared-by-value")) == (["ok", "conflict", "conflict"], 0)
+def test_go_keeps_the_undeclared_fields_of_a_state_with_an_initialized_interface(scenario_command):
+    assert run_scenario(scenario_command("initialized-interface")) == (["ok", "ok", "5ns 7"], 0)
 
 
 @pytest.mark.slow
@@ -875,34 +925,17 @@ def test_go_recognizes_a_value_by_its_goroutine(scenario_command):
     "scenario",
     [
         "many-requests",
-        "slow-request",
-        "very-slow-request",
-        "states-of-one-goroutine",
-        "autosave-beside-spectators",
-        "copies-of-each-load",
-        "refresh-of-forgotten-state",
-        "retry-of-first-pointer-copy",
+        "reused-addresses",
+        "kinds-of-variables",
+        "reload",
         "single-decoding",
-        "private-copy",
-        "displaced-state",
+        "pointers-after-other-loads",
         "cost-of-top-level-field",
         "discarded-loads",
     ],
 )
-def test_go_handle_stays_correct_and_small_however_it_is_shared(built, scenario):
+def test_go_client_recognizes_its_variables_without_keeping_them(built, scenario):
     assert run_scenario([*built(GO, "handles"), scenario]) == ([], 0)
-
-
-@pytest.mark.slow
-@scenarios_of(JAVASCRIPT)
-def test_autosave_of_a_copy_does_not_count_for_the_load_of_another_task(scenario_command):
-    assert run_scenario(scenario_command("load-during-autosave")) == (["conflict"], 0)
-
-
-@pytest.mark.slow
-@scenarios_of(JAVASCRIPT)
-def test_outdated_object_is_refused_by_every_handle_unless_its_room_is_new_or_another(scenario_command):
-    assert run_scenario(scenario_command("other-handle")) == (["ok", "conflict", "ok"], 0)
 
 
 @pytest.mark.slow
@@ -928,7 +961,7 @@ def test_block_cannot_write_after_its_guard_has_rolled_back(scenario_command, ro
         (update,) = room.api.good("GET", f"{room.path}/updates")
         room.api.good("POST", f"/v1/updates/{update['id']}/abort")
         process.stdin.close()
-        assert process.stdout.read().splitlines() == ["rolled back"] * 6 + ["failed", "10", "true"]
+        assert process.stdout.read().splitlines() == ["rolled back"] * 7 + ["failed", "10", "true"]
 
 
 @pytest.mark.slow
@@ -940,7 +973,7 @@ def test_task_that_outlives_its_block_can_write_only_if_the_guard_succeeded(scen
 @pytest.mark.slow
 @scenarios_of(JAVASCRIPT)
 def test_task_of_a_failed_guard_never_writes_again_and_warns_once(scenario_command):
-    assert run_scenario(scenario_command("autosave")) == (["failed guard"] * 10 + ["10"], 1)
+    assert run_scenario(scenario_command("autosave")) == (["failed guard"] * 11 + ["10"], 1)
 
 
 @pytest.mark.slow
