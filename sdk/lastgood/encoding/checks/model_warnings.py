@@ -1,4 +1,4 @@
-"""Warns of pydantic models whose data may change silently. Each warning is logged once per class and field."""
+"""Reports pydantic models whose data may change silently."""
 
 import logging
 from decimal import Decimal
@@ -6,16 +6,16 @@ from typing import Any, Final
 
 from lastgood.encoding.checks.diagnostics import children, find_differences
 from lastgood.encoding.classes.mirrors import is_model
-from lastgood.encoding.classes.models import accepted_names, has_alternative_names
-from lastgood.encoding.classes.schema import report_two_names
+from lastgood.encoding.classes.models import accepted_names, alternative_names, has_alternative_names
+from lastgood.encoding.classes.schema import two_names_error
 from lastgood.process.once import is_first_time
 
 _log: Final = logging.getLogger("lastgood.save")
 _CONTAINER_TYPES: Final = frozenset({dict, list, tuple, set, frozenset})
 
 
-def warn_of_two_names(model: Any, data: Any) -> None:
-    """Warns if `data`, from which `model` was loaded, has different values under two names of one field."""
+def refuse_two_names(model: Any, data: Any) -> None:
+    """Raises Incompatible if `data`, from which `model` was loaded, has different values under two names of a field."""
     cls: Any = type(model)
     pending = [(model, data)] if has_alternative_names(cls) else []
     while pending:
@@ -33,15 +33,15 @@ def warn_of_two_names(model: Any, data: Any) -> None:
             for field, names in accepted_names(cls).items():
                 stored_names = [name for name in names if name in stored]
                 for other_name in stored_names[1:]:
-                    if stored[other_name] != stored[stored_names[0]]:
-                        report_two_names(cls, stored_names[0], other_name)
+                    if other_name in alternative_names(cls) and stored[other_name] != stored[stored_names[0]]:
+                        raise two_names_error(cls, stored_names[0], other_name)
                 pending += [(getattr(value, field, None), stored[name]) for name in stored_names[:1]]
         else:
             pending += [(child, stored.get(step[1:])) for step, child in children(value)]
 
 
 def warn_of_rounding(model: Any, loaded: Any, name: str) -> None:
-    """Warns if a field's type has rounded a number, which the save cannot distinguish from a validator's change."""
+    """Warns once if a field's type has rounded a number, which looks like a validator's change to the save."""
     cls = type(model)
     for difference in find_differences(getattr(model, name, None), getattr(loaded, name), name, is_exact=False):
         is_number = isinstance(difference.saved, int | Decimal) and type(difference.loaded) is float

@@ -106,7 +106,9 @@ def accepted_names(cls: Any) -> dict[str, list[str]]:
 @lru_cache(maxsize=256)
 def alternative_names(cls: Any) -> dict[str, str]:
     """Maps the other names under which the fields of a model may be stored to those in its node."""
-    return {other: first for first, *others in accepted_names(cls).values() for other in others}
+    names = accepted_names(cls).values()
+    own_names = {first for first, *_ in names}  # a field may fall back to the value of another
+    return {other: first for first, *others in names for other in others if other not in own_names}
 
 
 @lru_cache(maxsize=256)

@@ -3,22 +3,30 @@
 A `node` is msgspec's description of a type (`msgspec.inspect`). Schemas identify classes by their fields.
 """
 
-import logging
 import typing
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from itertools import chain
 from typing import Any, Final
 
+import msgspec
 from msgspec import inspect
 
 from lastgood.encoding.classes.declarations import class_of, field_types, resolve_alias
 from lastgood.encoding.classes.defaults import OBJECT_NODES, child_types
-from lastgood.encoding.frame import Unsavable
-from lastgood.process.once import is_first_time
+from lastgood.encoding.classes.pydantic_dataclasses import default_of, is_field_info
+from lastgood.encoding.frame import Incompatible, Unsavable
 
-_log: Final = logging.getLogger("lastgood.load")
 _POSITIONAL_ERROR: Final = (
     "is saved by position, so a field that is added or moved would be misread: use a dataclass or Struct"
 )
+_STORED_TYPES: Final[dict[type, tuple[type, ...]]] = {
+    inspect.NoneType: (type(None),),
+    inspect.BoolType: (bool,),
+    inspect.IntType: (int, float),  # a field may be widened while it is renamed
+    inspect.FloatType: (int, float),
+    inspect.StrType: (str,),
+}
 
 
 def describe_type(declared_type: Any, name: str) -> inspect.Type:
@@ -95,18 +103,87 @@ def _walk(
         yield from _walk(child, path + step, enclosing_field, (*ancestor_ids, id(node)))
 
 
-def report_two_names(cls: type, used_name: str, ignored_name: str) -> None:
-    """Warns once that a loaded state has different values under two names of one field."""
-    if is_first_time("two names", cls, ignored_name):
-        _log.warning(
-            "a stored %s has different values in %r and %r, which are two names of one field, so the value of %r is "
-            "ignored. If two versions of the program write this state, they lose each other's changes: rename the "
-            "attribute, and never the stored name",
-            cls.__name__,
-            used_name,
-            ignored_name,
-            ignored_name,
+def default_of_field(field: Any) -> Any:
+    """Returns the default of a field in a type's description, or `msgspec.NODEFAULT`."""
+    if field.default_factory is not msgspec.NODEFAULT:
+        return field.default_factory()
+    if is_field_info(field.default):
+        with suppress(LookupError):  # the factory needs other fields
+            return default_of(field.default, {})
+    return field.default
+
+
+def two_names_error(cls: type, name: str, other_name: str) -> Incompatible:
+    return Incompatible(
+        f"a {cls.__name__} has different values in {name!r} and {other_name!r}, which are two names of one field, so "
+        "two versions of the program would lose each other's changes. Merge the values in a change without a type. "
+        "Rename the attribute, and never the stored name"
+    )
+
+
+def refuse_possible_renames(node: Any, values: list[Any]) -> None:
+    """Raises Incompatible if a type would read a default, although a newer schema may have renamed the field.
+
+    `values` are decoded data of that schema, at the place of `node`. A memento does not record renames.
+    """
+    if isinstance(node, inspect.Metadata):
+        refuse_possible_renames(node.type, values)
+    elif isinstance(node, OBJECT_NODES):
+        tag_field, tag = getattr(node, "tag_field", None), getattr(node, "tag", None)
+        rows = [row for row in values if type(row) is dict and (tag_field is None or row.get(tag_field, tag) == tag)]
+        declared_names = {tag_field, *(field.encode_name for field in node.fields)}
+        for field in node.fields if rows else ():
+            members = [row[field.encode_name] for row in rows if field.encode_name in row]
+            refuse_possible_renames(field.type, members)
+            for row in rows if len(members) < len(rows) else ():
+                if field.encode_name not in row:
+                    refuse_possible_rename(node, field, {name: row[name] for name in row if name not in declared_names})
+    elif isinstance(node, inspect.DictType):
+        refuse_possible_renames(node.value_type, [*chain(*(row.values() for row in values if type(row) is dict))])
+    else:
+        for index, (_, child) in enumerate(child_types(node)):
+            if isinstance(node, inspect.UnionType):
+                refuse_possible_renames(child, values)
+            else:
+                part = slice(index, index + 1) if isinstance(node, inspect.TupleType) else slice(None)
+                refuse_possible_renames(child, [*chain(*(row[part] for row in values if type(row) is list))])
+
+
+def refuse_possible_rename(node: Any, field: Any, undeclared: dict[Any, Any]) -> None:
+    """Raises Incompatible if an undeclared field could be the value of a missing one, and is not its default."""
+    names = [name for name, value in undeclared.items() if _may_describe(field.type, value)]
+    if not names or (default := default_of_field(field)) is msgspec.NODEFAULT:
+        return
+    with suppress(TypeError):
+        default = msgspec.to_builtins(default, builtin_types=(bytes,))
+    for name in names:
+        if undeclared[name] != (list(default) if isinstance(default, tuple) else default):
+            declared_name = f"{node.cls.__name__}.{field.name}"
+            raise Incompatible(
+                f"the state has a newer schema without {declared_name}, which may have been renamed to {name!r}, so "
+                f"its default could be wrong. If it was renamed, pass renamed={{{declared_name!r}: {name!r}}} to this "
+                "code's codec. If it was removed, list it in exclude="
+            )
+
+
+def _may_describe(node: Any, value: Any) -> bool:
+    """Returns False if a decoded value certainly has another type."""
+    if isinstance(node, inspect.Metadata):
+        return _may_describe(node.type, value)
+    if isinstance(node, inspect.UnionType):
+        return any(_may_describe(member, value) for member in node.types)
+    if isinstance(node, (*OBJECT_NODES, inspect.DictType)):
+        return isinstance(value, dict)
+    if child_types(node):
+        return isinstance(value, list)
+    if type(node) in _STORED_TYPES:
+        return type(value) in _STORED_TYPES[type(node)] or (
+            isinstance(value, float) and float in _STORED_TYPES[type(node)]
         )
+    if isinstance(node, inspect.EnumType | inspect.LiteralType):
+        members = node.values if isinstance(node, inspect.LiteralType) else [member.value for member in node.cls]
+        return type(value) in map(type, members)
+    return isinstance(node, inspect.AnyType) or not isinstance(value, dict | list | int | None)
 
 
 class FieldRenamer:
@@ -174,7 +251,7 @@ class FieldRenamer:
         fields = {key: child for key, child in value.items() if key not in new_names}
         for old_name, new_name in new_names.items():
             if old_name in value:
-                fields.setdefault(new_name, value[old_name])  # if both names are stored, the new one takes precedence
-                if new_name in value and value[new_name] != value[old_name]:
-                    report_two_names(node.cls, new_name, old_name)
+                used = fields.setdefault(new_name, value[old_name])
+                if used is not value[old_name] and used != value[old_name]:
+                    raise two_names_error(node.cls, new_name, old_name)
         return {key: self._rename_within(types[key], child) if key in types else child for key, child in fields.items()}

@@ -21,7 +21,7 @@ from lastgood.encoding.classes.declarations import explain_recursive_alias
 from lastgood.encoding.classes.defaults import DefaultsFiller
 from lastgood.encoding.classes.fingerprints import fingerprint, possible_fingerprints
 from lastgood.encoding.classes.mirrors import MirrorBuilder, build_mirror, has_fields
-from lastgood.encoding.classes.schema import FieldRenamer, describe_type, reject_bytes_fields
+from lastgood.encoding.classes.schema import FieldRenamer, describe_type, refuse_possible_renames, reject_bytes_fields
 from lastgood.encoding.frame import DamagedMemento, Incompatible, Kind, Memento, Unsavable, check_name_and_versions
 
 # Type checkers cannot derive a result type from these, such as `A | B`. A class is deliberately not among them, so that
@@ -164,7 +164,7 @@ class _TypedCodec[S](VersionedCodec):
         - `name`: the name of the schema, by default the class name in lower case.
         - `version`: the version of the schema. Increase it whenever the fields change.
         - `exclude`: fields that are not saved, such as `Player.lock`. They are loaded with their defaults.
-        - `renamed`: `{"Player.hp": "health"}` reads the field `health` of an older memento as `hp`.
+        - `renamed`: `{"Player.hp": "health"}` reads the field `health` of another version's memento as `hp`.
         - `reads_from`: the oldest version that this code can read.
         - `readable_from`: the oldest version of the code that may read what this version writes.
         - `checked`: whether `pack` verifies that its result can be restored. Disabling this saves time.
@@ -180,6 +180,7 @@ class _TypedCodec[S](VersionedCodec):
             self.name, self._alternative_name = "optional", "union"
         self.kind: Any = kind
         self._checked = checked
+        self._refuses_possible_renames = True
         self._excluded = frozenset(ensure_list(exclude))
         try:
             self._mirrors, self._mirror = build_mirror(kind, self._excluded)
@@ -277,6 +278,9 @@ class _TypedCodec[S](VersionedCodec):
                 saved_state = self._decode(self._format.encode(plain_data))
             else:
                 saved_state = self._decode(memento.payload)
+            if memento.version > self.version and self._refuses_possible_renames and not self._has_own_fields(memento):
+                plain_data = self._format.decode(memento.payload)
+                refuse_possible_renames(self._root, [self._renames(plain_data) if self._renames else plain_data])
         except msgspec.ValidationError as error:
             raise Incompatible(
                 f"{self._error_text(error)}: the memento has version {memento.version}, but this code has version "
@@ -290,8 +294,8 @@ class _TypedCodec[S](VersionedCodec):
         return state
 
     def _may_have_old_names(self, memento: Memento) -> bool:
-        if memento.version != self.version:
-            return memento.version < self.version
+        if memento.version < self.version:
+            return True
         # A `change` by an older codec keeps the version, but the objects that it adds have the old names.
         payload = bytes(memento.payload)
         return any(name.encode() in payload for names in self._renames.new_names_by_class.values() for name in names)
@@ -310,11 +314,21 @@ def without_round_trip_check[S](codec: Codec[S]) -> Codec[S]:
     return unchecked_codec
 
 
+def accepting_possible_renames(kind: Any) -> Any:
+    """Returns a copy of a typed codec that reads the default of a field that a newer version may have renamed."""
+    if not isinstance(kind, _TypedCodec):
+        return kind
+    lenient_codec = copy(kind)
+    lenient_codec._refuses_possible_renames = False
+    return lenient_codec
+
+
 class StructCodec[S](_TypedCodec[S]):
     """Saves dataclasses and msgspec Structs as msgpack: compact, fast, fields by name.
 
     Newer code reads old mementos and older code new ones. Fields may be added with a default, removed, renamed
-    (`renamed=`) or widened (`int` to `float`, `str` to `str | None`). Other changes are Incompatible.
+    (`renamed=`) or widened (`int` to `float`, `str` to `str | None`). Other changes are Incompatible, and so is a
+    newer memento that may have renamed a field of this code.
 
     >>> @dataclasses.dataclass
     ... class Game:

@@ -55,7 +55,7 @@ class ItemMatch(NamedTuple):
 
     @property
     def is_by_id(self) -> bool:
-        return _is_id(self.field)
+        return is_id(self.field)
 
 
 def match_list_items(new: Sequence[Any], old: Sequence[Any], ignored_field: str = "") -> ItemMatch | None:
@@ -191,7 +191,7 @@ def _match_by_ids(
     pairing = primary.drop_mismatches(fallback_pairing)
     # An ID with duplicates may denote only a kind of item, such as "potion", while another ID denotes the instance.
     is_fallback_better = (
-        primary.has_duplicates and _is_id(fallback_field) and fallback_pairing.keys() > primary.pairing.keys()
+        primary.has_duplicates and is_id(fallback_field) and fallback_pairing.keys() > primary.pairing.keys()
     )
     if is_fallback_better:
         return fallback_field, pairing
@@ -230,7 +230,7 @@ def _choose_columns(new: Sequence[Any], old: Sequence[Any], ignored_field: str) 
         columns = (_Column(new, old, name) for name in field_names)
         return [column for column in columns if column.is_in_both]
 
-    id_like_names = sorted((name for name in names if name == "name" or _is_id(name)), key=_is_id)  # `name` is first
+    id_like_names = sorted((name for name in names if name == "name" or is_id(name)), key=is_id)  # `name` is first
     id_like_columns = shared_columns(id_like_names)
     key_columns = [column for column in id_like_columns if column.identifies_all]
     if key_columns:
@@ -270,10 +270,10 @@ def _has_moved(pairing: _Pairing) -> bool:
 
 def may_identify(name: str) -> bool:
     """Returns whether `identifying_fields` can return a field with this name."""
-    return name == "name" or _is_id(name)
+    return name == "name" or is_id(name)
 
 
-def _is_id(name: str) -> bool:
+def is_id(name: str) -> bool:
     return name in ID_FIELDS or _ID_LIKE_FIELD.search(name) is not None
 
 

@@ -132,36 +132,45 @@ def runes(*names):
     return [{"name": name, "count": 1, "rune": number} for number, name in enumerate(names)]
 
 
-@pytest.mark.parametrize(
-    ("code", "expected_runes", "warned_path"),
-    [
-        ("bag[1] = Item('bow')", [0, None, 2], "p0/items/1"),
-        ("bag[1] = Item('cap', 5)", [0, None, 2], "p0/items/1"),  # an equal string is not a shared one
-        ("bag[2] = replace(bag[2], count=5)", [0, 1, None], "p0/items/2"),  # single characters are always shared
-        ("bag[1] = Item('cap')", [0, 1, 2], None),
-        ("del bag[0]; bag[1] = Item('x')", [1, 2], None),
-        ("bag[:] = [replace(item, count=5) for item in bag[1::-1]]", [1, 0], None),
-        ("bag[1] = replace(bag[1], count=5); bag.insert(0, Item(bag[1].name))", [None, 0, 1, 2], None),
-        ("bag[1].name = 'new'; bag[1] = Item('new', 5)", [0, None, 2], "p0/items/1"),
-        ("bag[:] = [*bag[1:], Item('axe')]", [1, 2, None], None),  # a capped list
-        ("bag[:] = [Item('x'), *bag[:2]]", [None, 0, 1], None),
-        ("bag.append(copy.copy(bag[0]))", [0, 1, 2, None], None),
-        ("player.hand = replace(bag.pop(0), count=5)", [1, 2], "p0/items/0"),
-    ],
-)
-def test_only_an_equal_object_or_a_copy_inherits_the_fields(code, expected_runes, warned_path, caplog):
+def run_on_bag(code):
     stored = pack_anything({"items": runes("axe", "cap", "x")})
     saved = change(stored, Player, lambda player: exec(code, globals() | {"player": player, "bag": player.items}))
-    assert [item.get("rune") for item in unpack_anything(saved)["items"]] == expected_runes
-    assert len(caplog.messages) == (warned_path is not None)
-    assert all(f"'rune' of {warned_path}," in message for message in caplog.messages)
+    return unpack_anything(saved)
 
 
-def test_dropped_field_is_logged_once_per_class_and_field(caplog):
-    for name in ("rune", "rune", "curse", "rune"):
-        stored = pack_anything({"items": [{"name": "axe", "count": 1, name: 1}]})
-        change(stored, Player, lambda player: player.items.__setitem__(0, Item("bow")))
-    assert [record.args[0] for record in caplog.records] == ["rune", "curse"]
+@pytest.mark.parametrize(
+    ("code", "expected_runes"),
+    [
+        ("bag[1] = Item('cap')", [0, 1, 2]),
+        ("del bag[0]; bag[1] = Item('x')", [1, 2]),
+        ("bag[:] = [replace(item, count=5) for item in bag[1::-1]]", [1, 0]),
+        ("bag[1] = replace(bag[1], count=5); bag.insert(0, Item(bag[1].name))", [None, 0, 1, 2]),
+        ("bag[:] = [*bag[1:], Item('axe')]", [1, 2, None]),  # a capped list
+        ("bag[:] = [*copy.deepcopy(bag[1:]), Item('bow')]", [1, 2, None]),
+        ("bag[:] = [Item('x'), *bag[:2]]", [None, 0, 1]),
+        ("bag.append(copy.copy(bag[0]))", [0, 1, 2, None]),
+    ],
+)
+def test_item_inherits_the_fields_if_it_is_equal_or_a_copy(code, expected_runes):
+    assert [item.get("rune") for item in run_on_bag(code)["items"]] == expected_runes
+
+
+@pytest.mark.parametrize(
+    ("code", "index"),
+    [
+        ("bag[1] = Item('bow')", 1),
+        ("bag[1] = Item('cap', 5)", 1),  # an equal string is not a shared one
+        ("bag[2] = replace(bag[2], count=5)", 2),  # single characters are always shared
+        ("bag[1].name = 'new'; bag[1] = Item('new', 5)", 1),
+    ],
+)
+def test_item_that_cannot_be_matched_is_refused(code, index):
+    with pytest.raises(Unsavable, match=f"p0/items/{index} has the undeclared field 'rune'"):
+        run_on_bag(code)
+
+
+def test_copy_inherits_the_fields_in_another_container():
+    assert run_on_bag("player.hand = replace(bag.pop(0), count=5)")["hand"] == {"name": "axe", "count": 5, "rune": 0}
 
 
 def test_places_follow_a_parent_that_has_moved_or_was_copied():
@@ -179,8 +188,8 @@ def test_places_follow_a_parent_that_has_moved_or_was_copied():
 def test_literals_defaults_and_reordered_lists_do_not_make_a_copy():
     quest = make_dataclass("Quest", [("status", Literal["open"]), ("stops", list[int]), ("giver", str, "king")])
     stored = pack_anything([{"status": "open", "stops": [1, 2], "rune": 1}])
-    saved = change(stored, list[quest], lambda quests: quests.__setitem__(0, quest("open", [2, 1])))
-    assert "rune" not in unpack_anything(saved)[0]
+    with pytest.raises(Unsavable, match="'rune'"):
+        change(stored, list[quest], lambda quests: quests.__setitem__(0, quest("open", [2, 1])))
 
 
 @pytest.mark.parametrize(
@@ -374,7 +383,7 @@ def test_older_codec_keeps_renamed_fields_of_frozen_objects_in_a_set():
 
 @pytest.mark.parametrize("has_codec", [True, False])
 @pytest.mark.parametrize(("kind", "default", "other"), [(bool, False, True), (str | None, None, "ann")])
-def test_field_whose_use_is_invisible_warns_once_and_cannot_be_changed(kind, default, other, has_codec, caplog):
+def test_removed_field_whose_use_is_invisible_cannot_be_changed(kind, default, other, has_codec):
     old_unit = make_dataclass("Unit", [("gold", int), ("mark", kind, default)])
     new_unit = make_dataclass("Unit", [("gold", int), ("level", int, 1)])
     old = StructCodec(old_unit, version=1) if has_codec else old_unit
@@ -385,18 +394,25 @@ def test_field_whose_use_is_invisible_warns_once_and_cannot_be_changed(kind, def
     assert stored == new.pack(new_unit(3, 7))
     with pytest.raises(Unsavable, match="p0/mark"):
         change(stored, old, lambda unit: setattr(unit, "mark", other))
-    (warning,) = caplog.messages
-    assert "p0/mark" in warning and "'level'" in warning
 
 
-def test_codec_warns_once_of_different_values_under_both_names(caplog):
+@pytest.mark.parametrize("has_codec", [True, False])
+@pytest.mark.parametrize(("kind", "default", "other"), [(bool, False, True), (str | None, None, "ann")])
+def test_renamed_field_whose_use_is_invisible_is_incompatible(kind, default, other, has_codec):
+    old_unit, new_unit = (make_dataclass("Unit", [(name, kind, default)]) for name in ("banned", "blocked"))
+    old = StructCodec(old_unit, version=1) if has_codec else old_unit
+    stored = StructCodec(new_unit, version=2, renamed={"Unit.blocked": "banned"}).pack(new_unit(other))
+    for read in (change, unpack_anything):
+        with pytest.raises(Incompatible, match=r"Unit\.banned.*'blocked'"):
+            read(stored, old)
+
+
+def test_older_codec_that_knows_a_rename_changes_the_field_under_its_new_name():
     old, new = (make_dataclass("Purse", [(name, int, 0)]) for name in ("gold", "coins"))
-    codec = StructCodec(new, version=2, renamed={"Purse.coins": "gold"})
-    stored = StructCodec(old, version=1).pack(old(5))
-    for coins, warning_count in [(5, 0), (6, 1), (7, 1)]:
-        both = msgspec.structs.replace(stored, payload=msgspec.msgpack.encode({"gold": 5, "coins": coins}))
-        assert codec.unpack(both) == new(coins)
-        assert caplog.text.count("'coins' and 'gold'") == warning_count
+    old_codec = StructCodec(old, version=1, renamed={"Purse.gold": "coins"})
+    new_codec = StructCodec(new, version=2, renamed={"Purse.coins": "gold"})
+    saved = change(new_codec.pack(new(5)), old_codec, lambda purse: setattr(purse, "gold", purse.gold + 1))
+    assert saved == new_codec.pack(new(6))
 
 
 def test_older_codec_changes_a_state_from_which_a_field_was_only_removed():

@@ -46,14 +46,23 @@ class Bank(BaseModel):
 
 
 @pytest.mark.parametrize(("kind", "wrap"), [(Wallet, dict), (Bank, lambda data: {"wallets": {"1": [None, data]}})])
-def test_two_names_with_different_values_warn_once(kind, wrap, caplog):
+def test_two_names_with_different_values_are_incompatible(kind, wrap):
     for data in ({"gold": 1}, {"coins": 1, "gold": 1}):
         unpack_anything(as_json(wrap(data)), kind)
-    assert caplog.messages == []
-    for _ in range(2):
+    with pytest.raises(Incompatible, match="Wallet has different values in 'coins' and 'gold'"):
         unpack_anything(as_json(wrap({"coins": 1, "gold": 2})), kind)
-    (warning,) = caplog.messages
-    assert "Wallet has different values in 'coins' and 'gold'" in warning
+
+
+@pytest.mark.parametrize("pack", [pack_anything, as_json])
+def test_field_that_is_stored_under_two_names_cannot_be_changed(pack):
+    with pytest.raises(Incompatible, match="two names"):
+        change(pack({"coins": 10, "gold": 10}), Wallet, lambda wallet: setattr(wallet, "coins", 20))
+
+
+def test_field_may_fall_back_to_another_field():
+    nickname = (str, Field(validation_alias=AliasChoices("nickname", "name")))
+    user = create_model("User", name=(str, ...), nickname=nickname)
+    assert unpack_anything(as_json({"name": "Ann", "nickname": "Annie"}), user).nickname == "Annie"
 
 
 def test_renamed_attribute_shares_its_stored_name_with_the_old_model():

@@ -11,12 +11,13 @@ from dataclasses import dataclass, field, replace
 from datetime import date
 from typing import Any, Literal, NamedTuple, TypedDict
 from unittest.mock import patch
+from uuid import UUID, uuid4
 
 import msgspec
 import pytest
 
 pytest.importorskip("pydantic")
-from pydantic import AliasPath, BaseModel, Field, computed_field, field_validator, model_validator
+from pydantic import AliasChoices, AliasPath, BaseModel, Field, computed_field, field_validator, model_validator
 
 import lastgood
 from lastgood import Incompatible, JsonCodec, Memento, StructCodec, Unsavable
@@ -95,7 +96,8 @@ async def test_copy_keeps_fields_if_its_load_is_not_the_last_of_the_handle(
             room = await room.store.space(room.name)
         else:
             await room.load(None if detour == "untyped load" else Purse)
-        await room.save(copy.replace(player, gold=gold))
+        await room.save(successor := copy.replace(player, gold=gold), base=player)
+        player = successor
         assert await room.store.get(room.name) == STORED | {"gold": gold}
 
 
@@ -104,48 +106,24 @@ async def test_modified_items_of_a_copy_keep_fields_after_an_untyped_load(room: 
     player = await room.load(Player)
     await room.load()
     player.items[0].name = "adze"
-    await room.save(replace(player, items=player.items[::-1]))
+    await room.save(replace(player, items=player.items[::-1]), base=player)
     assert await room.store.get(room.name) == STORED | {"items": [BOW, AXE | {"name": "adze"}]}
-
-
-async def test_new_handle_gives_no_count_of_migrations_to_what_may_be_a_new_state(room: lastgood.Space) -> None:
-    await room.save({"gold": 1, "migrations_applied": 2})
-    await room.load(Purse)
-    await (await room.store.space(room.name)).save(Purse(0))
-    assert await room.store.get(room.name) == {"gold": 0}
-
-
-async def test_copy_keeps_fields_after_an_untyped_save(room: lastgood.Space) -> None:
-    await room.save(STORED)
-    player = await room.load(Player)
-    await room.save(await room.load() | {"gems": 1})
-    await room.save(replace(player, gold=2))
-    assert await room.store.get(room.name) == STORED | {"gold": 2, "gems": 1}
 
 
 async def test_copy_is_saved_through_a_new_handle_as_it_was_at_the_call(room: lastgood.Space) -> None:
     await room.save(STORED)
     player = await room.load(Player)
-    saving = asyncio.create_task((await room.store.space(room.name)).save(replace(player)))
+    saving = asyncio.create_task((await room.store.space(room.name)).save(replace(player), base=player))
     await asyncio.sleep(0)
     player.items.clear()
     await saving
     assert await room.store.get(room.name) == STORED
 
 
-async def test_copy_keeps_nested_fields_in_its_second_save_through_a_new_handle(room: lastgood.Space) -> None:
-    await room.save(STORED)
-    player = replace(await room.load(Player))
-    room = await room.store.space(room.name)
-    for player.gold in (2, 3):
-        await room.save(player)
-    assert await room.store.get(room.name) == STORED | {"gold": 3}
-
-
 async def test_fields_stay_in_a_copy_and_through_another_handle(room: lastgood.Space) -> None:
     await room.save(STORED)
-    await room.save(replace(await room.load(Player), gold=2))
-    player = await room.load(Player)
+    loaded = await room.load(Player)
+    await room.save(player := replace(loaded, gold=2), base=loaded)
     player.gold += 1
     await (await room.store.space(room.name)).save(player)
     assert await room.store.get(room.name) == STORED | {"gold": 3}
@@ -161,23 +139,19 @@ async def test_fields_of_a_removed_object_never_return(room: lastgood.Space) -> 
     assert (await room.load())["items"] == [AXE, {"name": "bow", "count": 1}]
 
 
-async def test_replaced_frozen_object_loses_its_fields_with_a_warning(room: lastgood.Space, caplog: Any) -> None:
+async def test_replaced_frozen_object_keeps_its_fields(room: lastgood.Space) -> None:
     await room.save({"position": {"x": 1, "y": 2}, "color": "red"})
     piece = await room.load(Piece)
-    assert caplog.messages == []
-    await room.save(replace(piece, position=Position(5)))
-    assert await room.load() == {"position": {"x": 5}, "color": "red"}
-    (warning,) = caplog.messages
-    assert "'y' of room/position" in warning
+    await room.save(replace(piece, position=Position(5)), base=piece)
+    assert await room.load() == {"position": {"x": 5, "y": 2}, "color": "red"}
 
 
-async def test_load_accepts_merged_objects_and_the_save_warns(room: lastgood.Space, caplog: Any) -> None:
+async def test_load_accepts_merged_objects_but_the_save_does_not(room: lastgood.Space) -> None:
     board_class = dataclasses.make_dataclass("Board", [("marks", set[Position])])
     await room.save({"marks": [{"x": 1, "y": 1}, {"x": 1, "y": 2}], "size": 3})
     board = await room.load(board_class)
-    assert caplog.messages == []
-    await room.save(board)
-    assert await room.load() == {"marks": [{"x": 1}], "size": 3} and len(caplog.messages) == 1
+    with pytest.raises(Incompatible, match="'y' of room/marks/0"):
+        await room.save(board)
 
 
 async def test_state_that_cannot_keep_its_fields_loads_but_is_not_saved(room: lastgood.Space) -> None:
@@ -189,13 +163,13 @@ async def test_state_that_cannot_keep_its_fields_loads_but_is_not_saved(room: la
 
 
 async def test_declared_defaults_are_written_unless_the_schema_is_newer(room: lastgood.Space) -> None:
-    renamed_class = dataclasses.make_dataclass("Player", [("gold", int), ("bag", list[str])])
+    renamed_class = dataclasses.make_dataclass("Player", [("gold", int), ("bag", str)])
     for version, added_fields in ((1, {"items": []}), (2, {})):
-        await room.save(renamed_class(1, ["axe"]), codec=StructCodec(renamed_class, version=version))
+        await room.put(renamed_class(1, "axe"), codec=StructCodec(renamed_class, version=version))
         player = await room.load(Player)
         assert type(player.items) is list
         await room.save(player)
-        assert await room.load() == {"gold": 1, "bag": ["axe"]} | added_fields
+        assert await room.load() == {"gold": 1, "bag": "axe"} | added_fields
 
 
 async def test_nested_default_is_not_added_to_a_newer_schema(room: lastgood.Space) -> None:
@@ -219,7 +193,7 @@ async def test_fields_stay_if_only_the_save_has_a_codec(room: lastgood.Space) ->
     assert json.loads(bytes((await room.load(Memento)).payload)) == STORED
 
 
-@pytest.mark.parametrize("way", ["other class", "put", "newer codec", "untyped change"])
+@pytest.mark.parametrize("way", ["put", "newer codec", "untyped change"])
 async def test_fields_can_be_removed_on_purpose(room: lastgood.Space, way: str) -> None:
     await room.save({"gold": 1, "gems": 500, "items": []})
     player = await room.load(Player)
@@ -227,10 +201,8 @@ async def test_fields_can_be_removed_on_purpose(room: lastgood.Space, way: str) 
         await room.store.put(room.name, player)
     elif way == "untyped change":
         await room.change(lambda state: state.__delitem__("gems"))
-    elif way == "newer codec":
-        await room.save(player, codec=StructCodec(Player, version=2))
     else:
-        await room.save(PlayerModel(gold=1))
+        await room.save(player, codec=StructCodec(Player, version=2))
     assert await room.store.get(room.name) == {"gold": 1, "items": []}
 
 
@@ -242,7 +214,7 @@ async def test_untouched_long_number_keeps_its_digits(room: lastgood.Space, padd
         account["name"] = name
         await room.save(account)
     with pytest.raises(Unsavable, match="would be rounded"):
-        await room.save(account | {"tags": {"new"}})
+        await room.save(account | {"tags": {"new"}}, base=account)
     assert (await room.load(Memento)).payload == b'{"name":"Bob","balance":%b}' % LONG_NUMBER
 
 
@@ -250,7 +222,8 @@ async def test_untouched_long_number_keeps_its_digits(room: lastgood.Space, padd
 @pytest.mark.parametrize("text", [b"0.10000000000000001", b"0.333333333333333315", b"0.10000000000000000555"])
 async def test_float_printed_with_many_digits_may_leave_json(room: lastgood.Space, text: bytes, value: Any) -> None:
     await room.save(pack_json_text(b'{"rate":%b}' % text))
-    await room.save(await room.load() | {"new": value})
+    state = await room.load()
+    await room.save(state | {"new": value}, base=state)
     assert await room.load() == {"rate": float(text), "new": value}
 
 
@@ -313,14 +286,61 @@ async def test_save_removes_the_fields_that_a_validator_converts(
         (Meter, {"kwh": 2, "rest": 5}, meter),
         (Meter, {"wh": 2000, "bonus": 5}, meter),
         (Meter, {"wh": 2005, "owner": "ann"}, meter | {"owner": "ann"}),
+        (Meter, {"kwh": 2, "rest": 5, "owner": "ann"}, meter | {"owner": "ann"}),
+        (Meter, {"wh": 2005, "bonus": 0, "owner": "ann"}, meter | {"bonus": 0, "owner": "ann"}),
         (Site, {"meters": [{"kwh": 2, "rest": 5}], "kwh": 7}, {"meters": [meter], "kwh": 7}),
     ):
-        await room.save(pack(stored))
+        await room.put(pack(stored))
         state = await room.load(cls)
         for _ in range(2):
             (state.meters[0] if cls is Site else state).wh += added_wh
             await room.save(state)
         assert await room.load() == saved
+
+
+class Account(BaseModel):
+    name: str
+    gold: int
+    nickname: str | None = None
+    token: UUID = Field(default_factory=uuid4)
+
+    @model_validator(mode="before")
+    @classmethod
+    def convert(cls, fields: Any) -> Any:
+        fields = {"nickname": fields.get("login")} | fields | {"name": fields["name"].strip()}
+        return fields | {"gold": fields["coins"]} if "coins" in fields else fields
+
+
+@pytest.mark.parametrize("pack", [pack_anything, as_json])
+@pytest.mark.parametrize("gold", [{"gold": 17}, {"coins": 17}, {"gold": 17, "coins": 17}])
+@pytest.mark.parametrize("is_dumped", [False, True])
+async def test_save_keeps_the_fields_that_a_validator_passes_on(
+    room: lastgood.Space, pack: Any, gold: Any, is_dumped: bool
+) -> None:
+    await room.save(pack({"name": "Ann", "login": "ann", "gems": 500} | gold))
+    account = await room.load(Account)
+    changes = {"gold": account.gold + 1}
+    await room.save(account.model_dump() | changes if is_dumped else account.model_copy(update=changes), base=account)
+    stored = await room.load()
+    del stored["token"]
+    assert stored == {"name": "Ann", "login": "ann", "gems": 500, "gold": 18, "nickname": "ann"}
+
+
+class Wallet(BaseModel):
+    coins: int = Field(0, validation_alias=AliasChoices("coins", "gold"))
+
+
+async def test_save_keeps_the_stored_name_of_a_field_and_refuses_two(room: lastgood.Space) -> None:
+    await room.save({"gold": 10})
+    wallet = await room.load(Wallet)
+    wallet.coins += 10
+    await room.save(wallet)
+    assert await room.load() == {"gold": 20}
+    await room.put({"gold": 10, "coins": 10})
+    wallet = await room.load(Wallet)
+    wallet.coins += 10
+    with pytest.raises(Incompatible, match="two names"):
+        await room.save(wallet)
 
 
 class Board(BaseModel):
@@ -433,13 +453,11 @@ async def test_undeclared_fields_add_little_to_the_memory_of_live_states(
     assert await retained_bytes(top_fields, item_fields) < growth_max * await retained_bytes({}, {})
 
 
-async def test_handle_does_not_keep_the_members_of_a_state_for_a_top_level_field(room: lastgood.Space) -> None:
+async def test_client_does_not_keep_the_members_of_a_state_for_a_top_level_field(room: lastgood.Space) -> None:
     await room.save({"gold": 1, "gems": 500, "notes": "x" * 20_000, "items": [{"name": "axe", "count": 1}]})
     item = weakref.ref((await room.load(Player)).items[0])
     await (await room.store.space(room.name)).load()  # releases the discarded state
     assert item() is None
-    await room.save(Player(2))
-    assert (await room.load())["gems"] == 500
 
 
 async def test_fields_stay_with_the_objects_of_a_codec_that_renames(room: lastgood.Space) -> None:
@@ -456,16 +474,12 @@ class Named(TypedDict):
     name: str
 
 
-async def test_key_deleted_from_an_untyped_copy_stays_deleted_after_a_typed_load(
-    room: lastgood.Space, caplog: Any
-) -> None:
+async def test_key_deleted_from_an_untyped_copy_stays_deleted_after_a_typed_load(room: lastgood.Space) -> None:
     await room.save(AXE)
     untyped = await room.load()
     await room.load(Named)
-    await room.save({key: value for key, value in untyped.items() if key != "rune"})
+    await room.save({key: value for key, value in untyped.items() if key != "rune"}, base=untyped)
     assert await room.load() == {"name": "axe", "count": 1}
-    (warning,) = caplog.messages
-    assert "may be a copy of an untyped load" in warning
 
 
 @pytest.mark.parametrize("is_copied", [False, True])
@@ -473,9 +487,8 @@ async def test_typed_dict_keeps_its_fields_after_an_untyped_load(room: lastgood.
     await room.save(AXE)
     await room.load()
     typed = await room.load(Named)
-    await room.save(dict(typed) if is_copied else typed)
-    await room.load(Named)
-    await room.save({"name": "bow"})
+    await room.save(dict(typed) if is_copied else typed, base=typed)
+    await room.save({"name": "bow"}, base=await room.load(Named))
     assert await room.load() == AXE | {"name": "bow"}
 
 
