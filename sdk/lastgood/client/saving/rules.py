@@ -138,9 +138,10 @@ class _HandleClaim(Claim):
 
 def _supersedes(value: Any, base: Any) -> bool:
     """Returns whether `base` lacks the changes in `value`, so that a later value from it would erase them."""
-    if type(value) is not type(base):
+    cls: Any = type(value)
+    if cls is not type(base):
         return False
-    if type(value).__eq__ is not object.__eq__:
+    if cls.__eq__ is not object.__eq__:
         with suppress(Exception):  # arrays compare by element
             return bool(value != base)
     with suppress(Unsavable):

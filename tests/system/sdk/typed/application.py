@@ -48,6 +48,7 @@ async def use_asynchronous_client(endpoints: list[str]) -> None:
         assert_type(await ann.change(reward_later, User), User)
         assert_type(await ann.change(lambda user: user.items.append("sword"), User), User)
         assert_type(await ann.change(lambda state: state.update(gold=20)), Any)
+        assert_type(await store.change("typed-bob", reward, User, User(), create=True), User)
         assert_type(await store.change([ann, "typed-bob"], trade, User), list[User])
         assert_type(await store.change([ann, "typed-bob"], trade, [User, User]), list[Any])
         await ann.snapshot("good")
