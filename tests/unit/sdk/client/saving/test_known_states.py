@@ -12,7 +12,6 @@ import pytest
 
 import lastgood
 from lastgood.client.saving import known_states, reachability
-from tests.unit.sdk.client.saving.test_rules import set_coins
 from tests.unit.sdk.conftest import PATIENT
 
 
@@ -96,7 +95,7 @@ async def test_state_that_is_reachable_only_through_a_member_is_still_checked(ro
     guest = add_guest(await room.load(), refers_back=True)
     for _ in range(50):
         add_guest(await room.load(), refers_back=True)
-    await set_coins(room, 1)
+    await room.put({"coins": 1})
     guest.lobby["state"].pop("guest")
     with pytest.raises(lastgood.Conflict):
         await room.save(guest.lobby["state"])
@@ -161,6 +160,6 @@ async def test_ten_thousand_live_rooms_are_all_checked_without_a_needless_confli
         for batch in batched(games, 50, strict=True):
             await asyncio.gather(*starmap(autosave, batch))
         for room, game in games[::100]:
-            await set_coins(room, 5)
+            await room.put({"coins": 5})
             with pytest.raises(lastgood.Conflict):
                 await room.save(game)
