@@ -33,7 +33,6 @@ class Scene:
         await asyncio.gather(*(room.save({"gold": 10, **more}) for room in self.rooms))
         since = await self.moment()
         await asyncio.gather(*(self.earn(room, 90) for room in self.rooms))
-        await asyncio.gather(*(room.load() for room in self.rooms))  # lets the test's own task save new values
         self.how = {"prefix": self.prefix, "since": since, "until": await self.moment()}
         return self
 
