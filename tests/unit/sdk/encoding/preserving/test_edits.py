@@ -19,6 +19,7 @@ from lastgood import FixedCodec, Incompatible, JsonCodec, StructCodec, Unsavable
 from lastgood.encoding.codecs.anything import pack_anything, pack_json_text, unpack_anything
 from lastgood.encoding.codecs.plain import pack_plain
 from lastgood.encoding.preserving.edits import Edit, pack_states, trace_origins
+from lastgood.encoding.preserving.unseen import find_unseen
 from lastgood.memento import Kind
 from tests.unit.sdk.encoding.preserving.attempts import as_json, change, schema_of, trade
 
@@ -103,6 +104,23 @@ def test_typed_change_has_the_same_result_as_a_change_of_the_complete_data(sides
     saved = trade(mementos, [kind for _, (_, kind) in sides], lambda *states: play(steps, Item, *states))
     assert list(map(unpack_anything, saved)) == expected
     assert [(new.kind, new.version) for new in saved] == [(old.kind, old.version) for old in mementos]
+
+
+@given(
+    players,
+    st.sampled_from([pack_anything, as_json]),
+    st.lists(st.lists(st.tuples(VERBS, st.just(0), st.integers(0, 3)), max_size=1), max_size=6),
+)
+def test_typed_saves_have_the_same_result_as_saves_of_the_complete_data(data: Any, pack: Any, saves: Any) -> None:
+    data["items"].append({"name": "axe", "count": 1, "rune": 1})
+    stored = pack(data)
+    expected, player = unpack_anything(stored), unpack_anything(stored, Player)
+    unseen = find_unseen("p0", Player, stored, player)
+    for steps in saves:
+        play(steps, dict, expected, expected)
+        play(steps, Item, player, player)
+        stored, unseen = unseen.pack(player, None) if unseen else (pack_anything(player), None)
+        assert unpack_anything(stored) == expected
 
 
 @given(players, st.sampled_from(STORAGES), st.integers(0, 4), st.integers(0, 4), st.booleans())

@@ -7,8 +7,6 @@ from unittest.mock import patch
 
 import msgspec
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 
 import lastgood
 from lastgood import MissingBase, Unsavable
@@ -16,7 +14,6 @@ from lastgood.encoding.codecs.anything import pack_anything, pack_json_text, unp
 from lastgood.encoding.preserving.origins import OriginTracer
 from lastgood.encoding.preserving.rebuilding import Rebuilder
 from lastgood.encoding.preserving.unseen import find_unseen
-from tests.unit.sdk.encoding.preserving import test_edits
 from tests.unit.sdk.encoding.preserving.attempts import as_json, change
 
 
@@ -256,23 +253,6 @@ async def test_long_number_keeps_its_digits_after_get(room: lastgood.Space) -> N
     assert (await room.load(lastgood.Memento)).payload == b'{"rates":[0.1,0.10000000000000000001],"turn":2}'
 
 
-@given(
-    test_edits.players,
-    st.sampled_from([pack_anything, as_json]),
-    st.lists(st.lists(st.tuples(test_edits.VERBS, st.just(0), st.integers(0, 3)), max_size=1), max_size=6),
-)
-def test_typed_saves_have_the_same_result_as_saves_of_the_complete_data(data: Any, pack: Any, saves: Any) -> None:
-    data["items"].append({"name": "axe", "count": 1, "rune": 1})
-    stored = pack(data)
-    expected, player = unpack_anything(stored), unpack_anything(stored, test_edits.Player)
-    unseen = find_unseen("p0", test_edits.Player, stored, player)
-    for steps in saves:
-        test_edits.play(steps, dict, expected, expected)
-        test_edits.play(steps, test_edits.Item, player, player)
-        stored, unseen = unseen.pack(player, None) if unseen else (pack_anything(player), None)
-        assert unpack_anything(stored) == expected
-
-
 @pytest.mark.parametrize("pack", [pack_anything, as_json])
 async def test_nested_fields_are_preserved_without_a_walk_of_each_object(room: lastgood.Space, pack: Any) -> None:
     await room.save(pack(TABLE))
@@ -281,5 +261,6 @@ async def test_nested_fields_are_preserved_without_a_walk_of_each_object(room: l
         for x in (1, 2):
             table.units = [replace(table.units[0], x=x), *table.units[1:-1]]
             await room.save(table)
+        await room.save(msgspec.to_builtins(table), base=table)
     assert (trace.call_count, rebuild.call_count) == (0, 0)
     assert (await room.load())["units"] == [UNITS[0] | {"x": 2}]
