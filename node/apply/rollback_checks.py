@@ -6,13 +6,8 @@ import or, as a `RecallOp`, a rollback to an archived state. `snapshot.facts` is
 
 from collections.abc import Callable
 
-from lastgood_server.node.log.commands import (
-    UPDATE_TARGET_PREFIX,
-    AdoptOp,
-    OwnedAdoptOp,
-    RecallOp,
-    RollbackOp,
-)
+from lastgood.api.moments import UPDATE_TARGET_PREFIX
+from lastgood_server.node.log.commands import AdoptOp, OwnedAdoptOp, RecallOp, RollbackOp
 from lastgood_server.node.log.levels import (
     BULK_OPERATIONS,
 )

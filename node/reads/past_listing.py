@@ -10,7 +10,7 @@ from itertools import islice
 from typing import Final, Literal
 
 from lastgood.api.listing_cursor import ListingMoment, MomentKind
-from lastgood_server.node.log.commands import UPDATE_TARGET_PREFIX
+from lastgood.api.moments import UPDATE_TARGET_PREFIX
 from lastgood_server.node.log.results import NoTargetReason, Refusal, SnapshotInfo
 from lastgood_server.node.reads.at_time import existed_at
 from lastgood_server.node.reads.changed_since import is_unchanged

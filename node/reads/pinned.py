@@ -16,9 +16,9 @@ from typing import Final, NamedTuple
 import msgspec
 from msgspec import Struct
 
+from lastgood.api.moments import UPDATE_TARGET_PREFIX
 from lastgood_server.node.archive.deltas import StateRef, changed_pages, remapped_pages
 from lastgood_server.node.archive.step import ReverseDelta
-from lastgood_server.node.log.commands import UPDATE_TARGET_PREFIX
 from lastgood_server.node.log.results import Refusal
 from lastgood_server.node.pages.damage import RottenPage
 from lastgood_server.node.pages.digest import root_of_data

@@ -21,8 +21,8 @@ from collections.abc import Callable, Generator, Iterator
 from functools import partial
 from typing import Any, Final
 
+from lastgood.api.moments import UNDO_LABEL_PREFIX
 from lastgood_server.node.log.commands import (
-    UNDO_LABEL_PREFIX,
     BulkSnapshotOp,
     PrepareSpacesOp,
     RecallSpacesOp,

@@ -11,7 +11,7 @@ from typing import ClassVar, Final
 
 from lastgood.api.names import is_label
 
-UPDATE_PREFIX: Final = "update:"
+UPDATE_TARGET_PREFIX: Final = "update:"
 UNDO_LABEL_PREFIX: Final = "before-rollback-"
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _TIME: Final = re.compile(
@@ -71,7 +71,7 @@ class BeforeUpdate:
     update: str  # its label or its ID
 
     def __str__(self) -> str:
-        return f"{UPDATE_PREFIX}{self.update}"
+        return f"{UPDATE_TARGET_PREFIX}{self.update}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,8 +119,8 @@ def parse_moment(text: str | None) -> Moment | None:
         return Live()
     if match := re.fullmatch(r"(lvc|deleted):([0-9]{1,19})", text):
         return AtVersion(int(match[2])) if match[1] == "lvc" else AtDeletion(int(match[2]))
-    if text.startswith(UPDATE_PREFIX) and text != UPDATE_PREFIX:
-        return BeforeUpdate(text.removeprefix(UPDATE_PREFIX))
+    if text.startswith(UPDATE_TARGET_PREFIX) and text != UPDATE_TARGET_PREFIX:
+        return BeforeUpdate(text.removeprefix(UPDATE_TARGET_PREFIX))
     if re.fullmatch(r"[1-9][0-9]{0,18}", text):
         return AtSnapshot(int(text))
     if text.startswith("@"):

@@ -15,7 +15,7 @@ from typing import Any, Final, Protocol, cast
 from lastgood.api.answers import Snapshot, Written
 from lastgood.api.durations import parse_duration_ms
 from lastgood.api.moments import (
-    UPDATE_PREFIX,
+    UPDATE_TARGET_PREFIX,
     AtDeletion,
     AtLabel,
     AtSnapshot,
@@ -239,8 +239,8 @@ def to_moment(
 
 
 def _parse_text(text: str, now: datetime) -> Moment:
-    if text.startswith(UPDATE_PREFIX):
-        return BeforeUpdate(text.removeprefix(UPDATE_PREFIX))
+    if text.startswith(UPDATE_TARGET_PREFIX):
+        return BeforeUpdate(text.removeprefix(UPDATE_TARGET_PREFIX))
     match parse_moment(text):
         case AtVersion() as version:
             return version

@@ -15,7 +15,7 @@ from tests.system.users import User
 pytestmark = pytest.mark.cluster
 NODES = 1
 
-ORDINARY_LABELS = ["good", "v2.3.0", "a=b", "before-rollback-friday", "before-rollback-groups-of-four"]
+ORDINARY_LABELS = ["good", "v2.3.0", "a=b", "before-rollback-friday", "before-rollback-v2"]
 NUMBERED_LABELS = ["version:1", "snapshot:1"]
 TIME_LABELS = ["00:00", "yesterday", "2026-01-05T14:05:00Z"]
 SPECIAL_LABELS = ["live", "latest", "lvc:2", "update:v9", "deleted:1", "a=2026-01-05T14:05:00Z", "1h ago"]
@@ -150,7 +150,7 @@ def test_every_reader_selects_the_same_version(interface, running, store, conten
         assert {spelling: read_gold(spelling) for spelling in expected} == expected, name
 
 
-@pytest.mark.parametrize("label", ["good", "before-rollback-friday", "@before-rollback-groups-of-four"])
+@pytest.mark.parametrize("label", ["good", "before-rollback-friday", "@before-rollback-v2"])
 def test_empty_prefix_is_refused_for_a_label_that_only_resembles_an_undo(label, running, store, contents, tmp_path):
     with pytest.raises(ValueError, match="an empty prefix selects every space"):
         store.rollback(prefix="", to=label)
@@ -178,5 +178,7 @@ def test_time_selects_a_deleted_space_in_every_interface(running, store, tmp_pat
     source = f"match@{time}"
     for words in (["read", source], ["export", source, "file"], ["send", source, "file"], ["sql", source, "select 1"]):
         assert "lastgood space restore match" in user.run(*words, code=1), words
+    user.run("space", "create", "copy", "--from", source)
+    assert store.get("copy") == {"score": scores[-1]}
     with pytest.raises(lastgood.NotFound):
         store.get("never-created", at=time, default={})
