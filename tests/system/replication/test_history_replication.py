@@ -37,7 +37,9 @@ def test_gap_is_skipped_and_reported_until_its_only_holder_returns(started, tmp_
         since = rooms.moment()
         rooms.await_on(cluster.node("n3"))
         cluster.stop(["n3"])
-        rooms.save(100, 500, -1, -1, -1)
+        rooms.save(100, 500)
+        in_gap = rooms.moment()
+        rooms.save(-1, -1, -1)
         outrun_the_journal(store)
         rooms.await_on(cluster.node("n2"))
         cluster.stop(["n1"])
@@ -60,6 +62,8 @@ def test_gap_is_skipped_and_reported_until_its_only_holder_returns(started, tmp_
         for command in (SEARCH, repair, changed):
             assert "reachable member" in user.run(*command, code=1), command
         assert user.invoke("log", "room-5", "gold").exit_code
+        with lastgood.sync.connect(cluster.node("n3").http) as lagging, pytest.raises(lastgood.Unavailable):
+            list(lagging.states("room-", at=in_gap))
         assert {space.load()["gold"] for space in rooms.spaces.values()} == {-1}
 
         cluster.start(["n1"])

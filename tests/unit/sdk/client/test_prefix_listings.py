@@ -10,7 +10,6 @@ from msgspec import UNSET
 import lastgood
 from lastgood.api import requests
 from lastgood.api.answers import ListedState, StatePage
-from lastgood.api.many_states import UNREACHABLE_HISTORY
 from lastgood.api.operation import SpacePrefix
 from lastgood.client.listings import StateListing
 from lastgood.conventions.shortened_names import PREFIX_REQUESTS, ShortenedNameCheck
@@ -39,13 +38,12 @@ async def test_star_is_refused_only_if_no_page_has_that_key() -> None:
         await anext(StateListing(store_with_two_pages(UNSET), request))
 
 
-@pytest.mark.parametrize(
-    ("problem", "is_complete"), [(UNREACHABLE_HISTORY, False), ("has a gap that no member can fill", True)]
-)
-async def test_past_listing_fails_at_its_end_only_if_history_was_unreachable(problem, is_complete) -> None:
+@pytest.mark.parametrize(("code", "is_complete"), [("history_unreachable", False), ("not_retained", True)])
+async def test_past_listing_fails_at_its_end_only_if_history_was_unreachable(code, is_complete) -> None:
     async def ask(request: requests.ListStates) -> Any:
-        unreadable = {"b": "it has been deleted", "c": f"the history before lvc:5 {problem}"}
-        page = StatePage([ListedState("a", "", None, 7)], None, 4, 3, unreadable=unreadable)
+        unreadable = {"b": "it has been deleted", "c": "the history before lvc:5 is missing"}
+        codes = {"b": "not_retained", "c": code}
+        page = StatePage([ListedState("a", "", None, 7)], None, 4, 3, unreadable=unreadable, unreadable_codes=codes)
         return SimpleNamespace(body=msgspec.json.encode(page))
 
     store = store_with_two_pages(7)
