@@ -5,7 +5,7 @@ The OpenAPI document uses the order and the summaries. Tags would rename the mod
 
 from typing import Final
 
-from lastgood.api import OPERATIONS
+from lastgood.api.catalogue import OPERATIONS
 from lastgood.api.operation import Operation
 
 # Maps the title of each group to its operation IDs, and these to the few words that a menu shows.

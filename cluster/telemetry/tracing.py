@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
-from lastgood.api import OPERATIONS
+from lastgood.api.catalogue import OPERATIONS
 from lastgood.connection.trust import create_tls_context
 from lastgood_server.cluster.answer import Answer, Reply
 from lastgood_server.cluster.config import collector_address

@@ -13,7 +13,7 @@ import aiohttp
 import jsonschema
 import msgspec
 
-from lastgood.api import OPERATIONS
+from lastgood.api.catalogue import OPERATIONS
 from lastgood_server.cluster.api.routing import Router
 from tests.waiting import until
 

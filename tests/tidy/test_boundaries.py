@@ -5,8 +5,6 @@ import re
 from functools import cache
 from pathlib import Path
 
-import pytest
-
 from tests.tidy.syntax import nodes_of
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -92,15 +90,14 @@ def test_readers_and_writers_do_not_know_which_spaces_are_packed():
     )
 
 
-@pytest.mark.parametrize("package", ["lastgood.", "lastgood_server."])
-def test_import_cycles_are_small(package):
-    circles = ([one for one in reached(name) if name in reached(one)] for name in FILES if name.startswith(package))
+def test_import_cycles_are_small():
+    circles = ([one for one in reached(name) if name in reached(one)] for name in FILES)
     largest = max(circles, key=len)
     assert len(largest) <= CIRCLE_FILES_MAX, sorted(largest)
 
 
 def test_node_imports_no_optional_sdk_feature():
-    addition = re.compile(r"lastgood\.(routes|fleet|hotswap|arena|sqlite|repair)")
+    addition = re.compile(r"lastgood\.(routes|client|hotswap|arena|sqlite)")
     assert list(filter(addition.match, imported_by(inside("node")))) == []
 
 

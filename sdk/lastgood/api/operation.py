@@ -325,10 +325,6 @@ def _decode_empty_body(_body: Any) -> None:
     """Ignores the body of a response that has no declared type, such as a 204."""
 
 
-OPERATIONS: Final[list[Operation]] = []
-"""All declared operations. The list is complete once `lastgood.api` has been imported."""
-
-
 def operation[R: type[Request]](
     method: str,
     path: str,
@@ -369,7 +365,6 @@ def operation[R: type[Request]](
             own_errors=errors,
             reach=reach,
         )
-        OPERATIONS.append(request_type.operation)
         return request_type
 
     return declare

@@ -5,6 +5,7 @@ held. A child that outlives its parent would therefore keep the parent's guards 
 (`lastgood.arena`) locked.
 """
 
+import logging  # noqa: F401 - with its hook registered first, a fork waits for `fork_lock` before it locks logging
 import os
 import socket
 import threading

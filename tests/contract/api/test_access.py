@@ -12,7 +12,7 @@ import msgspec
 import pytest
 from aiohttp import WSMsgType
 
-from lastgood.api import OPERATIONS
+from lastgood.api.catalogue import OPERATIONS
 from lastgood.api.operation import Author, Role, operation
 from lastgood_server.cluster.answer import Answer, problem
 from lastgood_server.cluster.api import access

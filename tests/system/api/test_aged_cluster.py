@@ -19,7 +19,7 @@ from typing import Any, Final
 import pytest
 
 import lastgood
-from lastgood.api import OPERATIONS
+from lastgood.api.catalogue import OPERATIONS
 from lastgood_server.chaos.aging import age, close_matches, create_idle_rooms, finish_jobs, rewind_matches
 from tests.system import counting_node
 from tests.system.contract_client import ROUTER, Reply, b64, send

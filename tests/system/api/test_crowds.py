@@ -19,7 +19,7 @@ from uuid import uuid4
 
 import pytest
 
-from lastgood.api import OPERATIONS
+from lastgood.api.catalogue import OPERATIONS
 from lastgood.api.operation import Operation
 from lastgood_server.tools.local import LocalCluster
 from tests.system.contract_client import ROUTER, b64, get

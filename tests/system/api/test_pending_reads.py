@@ -10,7 +10,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from lastgood.api import OPERATIONS
+from lastgood.api.catalogue import OPERATIONS
 from lastgood.api.operation import Role
 from tests.system.contract_client import ROUTER, Client
 

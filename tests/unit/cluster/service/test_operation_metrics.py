@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from lastgood.api import OPERATIONS
+from lastgood.api.catalogue import OPERATIONS
 from lastgood_server.cluster.answer import Answer
 from lastgood_server.cluster.service.status.measured import MEASURED_OPERATIONS, measured
 
