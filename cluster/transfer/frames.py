@@ -100,9 +100,6 @@ class Welcome(msgspec.Struct, frozen=True, omit_defaults=True):
     node: str
     codecs: tuple[str, ...] = ("raw", "lz4")
     pages_bytes: int = BASELINE_FRAME_BYTES  # the maximum size of the pages in one response
-    # Every sender supports HAVE_SPACES and QUERY, but a receiver of 0.12.0 uses them only if these are set.
-    takes_spaces: bool = False
-    takes_queries: bool = False
 
 
 class GetManifest(msgspec.Struct, frozen=True, omit_defaults=True):

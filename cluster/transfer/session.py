@@ -88,9 +88,7 @@ class ServingSession:
             self._connection.send(frames.encode_control(FrameKind.REFUSED, refusal))
             raise InvalidTransferData(refusal.detail)
         self._hello = hello
-        welcome = frames.Welcome(
-            server.node, tuple(compression.CODEC_NAMES), frames.PAGES_BYTES_MAX, takes_spaces=True, takes_queries=True
-        )
+        welcome = frames.Welcome(server.node, tuple(compression.CODEC_NAMES), frames.PAGES_BYTES_MAX)
         self._connection.send(frames.encode_control(FrameKind.WELCOME, welcome))
         server.record_hello(self._connection)
 

@@ -72,7 +72,7 @@ def lead(cluster: LocalCluster, node_id: str) -> None:
 
 def upgraded_program() -> str:
     """Returns the source of the latest release's program, after the upgrade steps that today's client requires."""
-    replacements_by_release = {"0.12.0": {"at=good.id": 'at=f"snapshot:{good.id}"'}}
+    replacements_by_release: dict[str, dict[str, str]] = {}
     source = (RECORDS[LAST] / "program.py").read_text()
     for old, new in replacements_by_release.get(LAST, {}).items():
         assert old in source

@@ -1,6 +1,7 @@
 """A node does not join a cluster below the serving level, and leaves that cluster and its own directory usable."""
 
 import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -10,20 +11,32 @@ import lastgood.sync
 from lastgood_server.node.log.levels import LEVEL, SERVING_LEVEL
 from lastgood_server.tools.local import NODE_COMMAND, LocalCluster
 from lastgood_server.tools.probe import check_details, ready_checks
-from tests.compat.releases import change, environ_of, today
+from tests.compat.releases import LAST, change, environ_of, today
 from tests.system.contract_client import get_json
 from tests.system.users import COMMAND
 from tests.waiting import PATIENT, until
 
 pytestmark = pytest.mark.cluster
-RELEASED = environ_of("0.12.0")
 LOW_LEVEL = SERVING_LEVEL - 1
+# Only the wheel of the latest release is kept. With a lower serving level, it stands in for an older release.
+RUN_OLD_NODE = f"""
+import runpy
+from lastgood_server.node.log import levels
+levels.SERVING_LEVEL = {LOW_LEVEL}
+levels.OLDEST_MEMBER_BUILD = levels.Build({LOW_LEVEL}, "0.11.0")
+runpy.run_module("lastgood_server.cluster.node_main", run_name="__main__", alter_sys=True)
+"""
+OLD_COMMAND = (sys.executable, "-P", "-c", RUN_OLD_NODE)
+
+
+def old_environ(level_max: int) -> dict[str, str]:
+    return environ_of(LAST) | {"LASTGOOD_LEVEL_MAX": str(level_max)}
 
 
 @pytest.fixture
 def old(tmp_path: Path) -> Iterator[LocalCluster]:
-    environ = RELEASED | {"LASTGOOD_LEVEL_MAX": str(LOW_LEVEL)}
-    with LocalCluster.create(tmp_path / "c", settings=PATIENT, env=environ).up() as cluster:
+    environ = old_environ(LOW_LEVEL)
+    with LocalCluster.create(tmp_path / "c", settings=PATIENT, command=OLD_COMMAND, env=environ).up() as cluster:
         save(cluster, "n1", 1)
         yield cluster
 
@@ -66,11 +79,11 @@ def test_node_among_lower_peers_reports_both_remedies_and_can_be_downgraded(old:
 
 @pytest.mark.slow
 def test_follower_of_a_leader_that_cannot_raise_the_level_is_not_ready(old: LocalCluster) -> None:
-    """0.12.0 waits for the absent n3. The new node could raise the level, but its log is too old to be elected."""
+    """The old leader waits for the absent n3. The new node could raise the level, but its log is too old to win."""
     old.stop(["n1"])
     save(old, "n2", 2)
     old.stop()
-    unlimited = LocalCluster(old.folder, env=RELEASED)
+    unlimited = LocalCluster(old.folder, command=OLD_COMMAND, env=old_environ(SERVING_LEVEL))
     with today(old) as new:
         unlimited.start(["n2"])
         new.start(["n1"])
