@@ -8,7 +8,7 @@ from lastgood.api.operation import Operation
 _NAMES: Final = "keys spaces states rollbacks events cluster consul fields many_states repairs routes snapshots updates"
 SUBJECTS: Final = [import_module(f"lastgood.api.{name}") for name in _NAMES.split()]
 OPERATIONS: Final[list[Operation]] = [
-    member.operation
+    vars(member)["operation"]
     for module in SUBJECTS
     for member in vars(module).values()
     if isinstance(member, type) and member.__module__ == module.__name__ and "operation" in vars(member)
