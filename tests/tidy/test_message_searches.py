@@ -78,6 +78,21 @@ EXCEPTIONS = {
         "tools/cli/client.py:_intended_time",
         "tools/cli/main.py:_fit_error",
         "tools/cli/output.py:respell_moments",
+        "tools/cli/rollbacks/rollback.py:_print_advice",
+    ],
+    "it replaces a value that a field supplies, in a message that apply wrote, and decides nothing": [
+        "cluster/service/limited.py:_reply_with_client_key",
+        "cluster/service/limited.py:_reply_without_foreign_names",
+        "cluster/service/responses.py:refusal_response",
+        "sdk/lastgood/conventions/fleet_ids.py:replace_update_id",
+    ],
+    "it only avoids showing the same sentence twice": [
+        "cluster/ui/warnings.js:notice?.includes(",
+        "sdk/lastgood/client/rollbacks/totals.py:_combined_notice",
+        "tools/cli/rollbacks/rollback.py:_print_warnings",
+    ],
+    "the tag of a group is an identifier, which its request has stored in the reason": [
+        "sdk/lastgood/client/rollbacks/groups.py:_label_in_history"
     ],
 }
 
