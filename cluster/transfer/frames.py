@@ -108,11 +108,7 @@ class GetManifest(msgspec.Struct, frozen=True, omit_defaults=True):
     index_min: int
     have: bytes  # the digest of the receiver's manifest, or empty
     without: bytes = b""  # the digest of the HAVE_SPACES list, whose spaces the sender may omit
-    row_blocks: int = 0  # the highest version of row blocks (row_blocks.py) that the receiver can read, or 0
-
-    @property
-    def accepts_blocks(self) -> bool:
-        return self.row_blocks > 0
+    row_blocks: int = 0  # the version of row blocks (row_blocks.py), without which a sender of 0.13.0 uses none
 
 
 class ReceiverProgress(msgspec.Struct, frozen=True, omit_defaults=True):

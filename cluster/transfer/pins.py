@@ -98,12 +98,12 @@ class CheckpointPins:
             )
             return next((checkpoint for checkpoint in checkpoints if checkpoint.is_known_to(request)), None)
 
-    def choose(self, node: str, index_min: int, space_digests: bytes, *, in_blocks: bool = False) -> PinnedCheckpoint:
+    def choose(self, node: str, index_min: int, space_digests: bytes) -> PinnedCheckpoint:
         """Returns the newest checkpoint for `node`, as `StateSource.choose` does. Raises Unavailable."""
         with self._lock:
             self._waiting_nodes.append(node)
         try:
-            checkpoint = self._source.choose(index_min, space_digests, in_blocks=in_blocks)
+            checkpoint = self._source.choose(index_min, space_digests)
             self._unclaimed_checkpoint = checkpoint, self.now()
             return checkpoint
         finally:

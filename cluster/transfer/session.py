@@ -174,9 +174,7 @@ class ServingSession:
             if is_space_list_missing:
                 self._refuse("gone", "a new manifest needs the list of the receiver's spaces")
                 return None
-            choose = partial(
-                pins.choose, hello.node, request.index_min, space_digests, in_blocks=request.accepts_blocks
-            )
+            choose = partial(pins.choose, hello.node, request.index_min, space_digests)
             try:
                 checkpoint = cast(
                     "PinnedCheckpoint", self._run_with_keepalive(request_id, choose, name="transfer-choose")

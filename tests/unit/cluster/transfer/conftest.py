@@ -88,7 +88,7 @@ class Source:
         self.held = PinnedCheckpoint(manifest, leaves, chunks)
         return self.held
 
-    def choose(self, index_min, spaces, in_blocks):
+    def choose(self, index_min, spaces):
         self.chosen += 1
         if self.held is None or self.held.manifest.index < index_min:
             raise Unavailable("it has none")

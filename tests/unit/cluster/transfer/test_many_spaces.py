@@ -187,5 +187,6 @@ def test_progress_counter_increases_while_a_checkpoint_is_built(tmp_path, monkey
     here, seen = filled(tmp_path / "n"), []
     source = source_of(here, lambda work: seen.append(source.progress_count) or work(), tmp_path)
     monkeypatch.setattr(lastgood_server.node.state.freeze_ahead, "SPACES_AHEAD", PART)
+    monkeypatch.setattr(row_blocks, "UNDO_BYTES_MAX", -1)  # spaces in row blocks share their leaves
     source.choose(1)
     assert len(set(seen)) == len(seen) >= SPACES // PART and seen[-1] > SPACES

@@ -55,7 +55,7 @@ def varied(folder) -> DurableNode:
 
 def checkpoint_of(node):
     source = StateSource(machine=node.machine, on_loop=lambda work: work(), term_at=lambda _: 1, undo=node.storage.undo)
-    return source.choose(1, in_blocks=True)
+    return source.choose(1)
 
 
 @pytest.fixture
@@ -95,18 +95,6 @@ async def test_lagging_node_equals_the_sender_after_random_operations(world, tmp
     await receiver.install(Sender(first, calls, world), 101)
     same(receiver.node, first)
     assert_only_windows_live(receiver.node)
-
-
-async def test_receiver_of_an_older_release_gets_no_blocks(world, tmp_path, calls, monkeypatch, unpacked):
-    first = with_rooms(tmp_path / "first", 10)
-    sender, receiver = Sender(first, calls, world), Receiver(tmp_path / "second", calls, limits=WIDE)
-    sender.source._on_loop, on_loop = (lambda work: work()), sender.source._on_loop
-    shared = sender.source.choose(1, in_blocks=True)  # as if a current node were receiving it
-    sender.source._on_loop = on_loop
-    monkeypatch.setattr(row_blocks, "VERSION", 0)
-    await receiver.install(sender, 1)
-    assert shared.has_blocks and len(unpacked) == 10
-    same(receiver.node, first)
 
 
 def test_all_nodes_make_the_same_manifest(tmp_path):
