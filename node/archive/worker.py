@@ -99,7 +99,6 @@ class Archive:
         self._eviction = EvictionPlanner()
         self.disk_budget = DiskBudget(0, 0)
         self.detail_retention_ms = TIER_RETENTION_MS[0]  # the age at which extra detail expires
-        self.protects_deploys = False  # whether the feature level allows protected blocks
         self._extra_detail_bytes = 0
         self._extra_measured_ms = 0
         self.used_bytes = 0  # in both files, as last measured; unlike `nbytes`, it excludes free pages
@@ -382,8 +381,6 @@ class Archive:
 
     def thin(self, batch: ThinningBatch, lifecycles: Mapping[int, SpaceLifecycle], now_ms: int) -> None:
         """Thins the batch that `next_batch` has returned last."""
-        if self.changes.opened is not None:
-            self.changes.opened.protects_deploys = self.protects_deploys
         lost_until_ms = 0 if self._batch_file is None else self._batch_file.thin(batch, lifecycles, now_ms)
         rule = batch.rule
         if rule.is_by_age and rule.tier <= CHANGE_TIER:

@@ -10,7 +10,6 @@ from lastgood_server.node.archive import deploys
 from lastgood_server.node.archive.deploys import Program, deploy_periods
 from lastgood_server.node.archive.retention_tiers import DAY_MS, DEFAULT_DETAIL_RETENTION_MS, MINUTE_MS
 from lastgood_server.node.log.commands import Tx
-from lastgood_server.node.log.levels import PROTECTED_DEPLOYS
 from tests.unit.cluster.archive import members as members_module
 from tests.unit.cluster.archive.members import COMPLETE, DAY_S, ROOMS, WORLD
 
@@ -175,12 +174,6 @@ async def test_deploy_yields_to_the_maximum_age(service_of):
     await service.members.wait(DAY_S + 3_600)
     assert (await service.retained(during_ms), service.listed()) == ({False}, [])
     assert service.member.archive.changes.opened.protected_bytes == 0
-
-
-async def test_nothing_is_protected_while_a_downgrade_is_possible(service_of):
-    service = service_of(level=PROTECTED_DEPLOYS - 1)
-    during_ms = await protected_deploy(service)
-    assert (await service.retained(during_ms), service.listed()) == ({False}, [])
 
 
 @pytest.mark.slow
