@@ -141,8 +141,7 @@ class Installer:
         if base.index <= committed_index or journal.term_at(base.index) == base.term:
             # By the Log Matching Property, a log that has this entry also has all earlier ones.
             return self._acknowledge_offer(peer, message, base.index)
-        leader_first_index = message.get("first", base.index)
-        if self._installed_base is None and leader_first_index <= committed_index:
+        if self._installed_base is None and message["first"] <= committed_index:
             # The offer was sent before an earlier installation ended. The leader's log now suffices to catch up.
             return self._acknowledge_offer(peer, message, committed_index)
         core.on_heartbeat(peer, message)
@@ -161,7 +160,7 @@ class Installer:
         """
         journal = self._core.journal
         own_term = journal.term_at(journal.commit)
-        for first_index, leader_term in reversed(offer.get("terms", [])):
+        for first_index, leader_term in reversed(offer["terms"]):
             if first_index <= journal.commit:
                 return own_term is not None and leader_term != own_term
         return False

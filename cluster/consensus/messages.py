@@ -33,9 +33,8 @@ class InstallSnapshot(TypedDict):
     seq: int
     base: list[Any]  # the fields of a `Base`, beginning with lastIncludedIndex and lastIncludedTerm
     commit_index: int  # leaderCommit
-    # Older releases omit the following fields.
-    first: NotRequired[int]  # the oldest prevLogIndex from which the leader can still replicate
-    terms: NotRequired[Sequence[Sequence[int]]]  # (first index, term) of the most recent terms in the leader's log
+    first: int  # the oldest prevLogIndex from which the leader can still replicate
+    terms: Sequence[Sequence[int]]  # (first index, term) of the most recent terms in the leader's log
 
 
 class Heartbeat(TypedDict):

@@ -27,7 +27,7 @@ class Source(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     configuration: Configuration
     archive: ArchiveLimits
     has_complete_history: bool
-    newest_entry: Stamp | None = None  # at most at `read_index`; None from release 0.9.0
+    newest_entry: Stamp | None = None  # at most at `read_index`
 
 
 class GetSource(history.BaseQuery):

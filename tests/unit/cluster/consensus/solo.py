@@ -79,7 +79,16 @@ class Solo(Host):
 
     def install(self, peer: str, term: int, base: Base, commit: int = 0) -> None:
         self.seq += 1
-        self.receive(peer, type="install", term=term, seq=self.seq, base=list(astuple(base)), commit_index=commit)
+        self.receive(
+            peer,
+            type="install",
+            term=term,
+            seq=self.seq,
+            base=list(astuple(base)),
+            commit_index=commit,
+            first=base.index,
+            terms=[],
+        )
 
     def vote(self, peer: str, term: int | None = None) -> None:
         term = self.core.term if term is None else term
