@@ -100,9 +100,6 @@ class Welcome(msgspec.Struct, frozen=True, omit_defaults=True):
     node: str
     codecs: tuple[str, ...] = ("raw", "lz4")
     pages_bytes: int = BASELINE_FRAME_BYTES  # the maximum size of the pages in one response
-    # Every sender supports HAVE_SPACES and QUERY, but a receiver of 0.12.0 uses them only if these are set.
-    takes_spaces: bool = False
-    takes_queries: bool = False
 
 
 class GetManifest(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -111,11 +108,7 @@ class GetManifest(msgspec.Struct, frozen=True, omit_defaults=True):
     index_min: int
     have: bytes  # the digest of the receiver's manifest, or empty
     without: bytes = b""  # the digest of the HAVE_SPACES list, whose spaces the sender may omit
-    row_blocks: int = 0  # the highest version of row blocks (row_blocks.py) that the receiver can read, or 0
-
-    @property
-    def accepts_blocks(self) -> bool:
-        return self.row_blocks > 0
+    row_blocks: int = 0  # the version of row blocks (row_blocks.py), without which a sender of 0.13.0 uses none
 
 
 class ReceiverProgress(msgspec.Struct, frozen=True, omit_defaults=True):

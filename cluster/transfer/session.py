@@ -88,9 +88,7 @@ class ServingSession:
             self._connection.send(frames.encode_control(FrameKind.REFUSED, refusal))
             raise InvalidTransferData(refusal.detail)
         self._hello = hello
-        welcome = frames.Welcome(
-            server.node, tuple(compression.CODEC_NAMES), frames.PAGES_BYTES_MAX, takes_spaces=True, takes_queries=True
-        )
+        welcome = frames.Welcome(server.node, tuple(compression.CODEC_NAMES), frames.PAGES_BYTES_MAX)
         self._connection.send(frames.encode_control(FrameKind.WELCOME, welcome))
         server.record_hello(self._connection)
 
@@ -176,9 +174,7 @@ class ServingSession:
             if is_space_list_missing:
                 self._refuse("gone", "a new manifest needs the list of the receiver's spaces")
                 return None
-            choose = partial(
-                pins.choose, hello.node, request.index_min, space_digests, in_blocks=request.accepts_blocks
-            )
+            choose = partial(pins.choose, hello.node, request.index_min, space_digests)
             try:
                 checkpoint = cast(
                     "PinnedCheckpoint", self._run_with_keepalive(request_id, choose, name="transfer-choose")
