@@ -138,10 +138,10 @@ class _HandleClaim(Claim):
 
 def _supersedes(value: Any, base: Any) -> bool:
     """Returns whether `base` lacks the changes in `value`, so that a later value from it would erase them."""
-    cls: Any = type(value)
+    cls = type(value)
     if cls is not type(base):
         return False
-    if cls.__eq__ is not object.__eq__:
+    if cls.__eq__ is not object.__eq__:  # type: ignore[comparison-overlap]
         with suppress(Exception):  # arrays compare by element
             return bool(value != base)
     with suppress(Unsavable):
