@@ -8,6 +8,7 @@ from types import SimpleNamespace
 
 import msgspec
 
+from lastgood.api.moments import Live
 from lastgood.api.operation import Author
 from lastgood_server.cluster.answer import Answer, ProblemError
 from lastgood_server.cluster.archive.filling import GapFiller
@@ -95,7 +96,7 @@ class Member(World):
 
     async def walk(self, name: str, consistency: str = "linearizable") -> list[int]:
         """Returns the versions that a search visits, and checks the content of each."""
-        live = pinned = await self.reads.pin(name, None, consistency)
+        live = pinned = await self.reads.pin(name, Live(), consistency)
         lvcs = []
         while steps := await self.reads.steps_back_from(pinned, consistency=consistency):
             content = bytearray(pinned.read(0, pinned.size))

@@ -19,6 +19,7 @@ from typing import NamedTuple
 import numpy as np
 import pytest
 
+from lastgood.api.moments import AtTime, AtVersion, parse_moment
 from lastgood_server.cluster.answer import Answer, ProblemError, rfc3339
 from lastgood_server.cluster.archive.archivist import Archivist
 from lastgood_server.cluster.archive.peers import PeerHistory
@@ -176,14 +177,14 @@ class Service:
     async def check(self, node: Node, name: str, at_ms: int) -> bool:
         """Whether it is kept. If not, the nearest moments are told, and those can be read."""
         try:
-            pinned = await node.reads.pin(name, rfc3339(at_ms), "linearizable")
+            pinned = await node.reads.pin(name, AtTime(at_ms), "linearizable")
         except ProblemError as refused:
             body = refused.answer.body
             assert body["code"] == "outside_window", body
             near = [body[end] for end in ("before_lvc", "after_lvc") if body.get(end) is not None]
             assert near and re.search("the nearest ", body["detail"]), body
             for lvc in near:
-                found = await node.reads.pin(name, f"lvc:{lvc}", "linearizable")
+                found = await node.reads.pin(name, AtVersion(lvc), "linearizable")
                 assert digest(found.read(0, found.size)) == self.was[name][lvc][1], f"lvc:{lvc} of {name}, {body}"
             return False
         assert digest(pinned.read(0, pinned.size)) in self.could_be(name, at_ms), f"{name} at {rfc3339(at_ms)}"
@@ -303,7 +304,7 @@ async def test_new_node_reads_deleted_space_with_reused_name_from_peer(tmp_path)
     service.nodes[2].archivist.stop()
     service.nodes[2] = Node(service, "n4", tmp_path)
     for node in service.nodes:
-        pinned = await node.reads.pin("room", then, "linearizable")
+        pinned = await node.reads.pin("room", parse_moment(then), "linearizable")
         assert pinned.read(0, pinned.size) == b"old 3"
     for node in service.nodes:
         node.archivist.stop()

@@ -12,6 +12,7 @@ from itertools import combinations
 
 import pytest
 
+from lastgood.api.moments import parse_moment
 from lastgood_server.cluster.answer import ProblemError, rfc3339
 from lastgood_server.node.archive import run_copy, sample_copy
 from lastgood_server.node.log.commands import Tx
@@ -26,7 +27,7 @@ IN_FILLER = ContextVar("in_filler", default=False)
 
 
 async def state_or_before(member, at):
-    pinned = await member.reads.pin_or_before("room", at, "linearizable")
+    pinned = await member.reads.pin_or_before("room", parse_moment(at), "linearizable")
     return pinned.lvc, hash(bytes(pinned.read(0, pinned.size)))
 
 

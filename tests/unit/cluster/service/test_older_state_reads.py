@@ -8,6 +8,7 @@ from functools import partial
 
 import pytest
 
+from lastgood.api.moments import AtVersion
 from lastgood_server.cluster.answer import ProblemError
 from lastgood_server.cluster.sandbox.tasks import SpaceSearchJob
 from lastgood_server.cluster.threads import SLICE_S
@@ -25,7 +26,7 @@ async def test_undo_log_supplies_only_the_changes_that_the_archive_lacks(tmp_pat
         if turn == 99:
             await leader.archivist.finish()
     for newest, oldest in ((105, 100), (100, 0)):
-        steps = await leader.reads.steps_back_from(await leader.reads.pin("room", f"lvc:{newest}", "linearizable"))
+        steps = await leader.reads.steps_back_from(await leader.reads.pin("room", AtVersion(newest), "linearizable"))
         assert [*SpaceSearchJob(contents[newest], PAGE, steps).older_contents()] == contents[oldest:newest][::-1]
     leader.close()
 
@@ -66,7 +67,7 @@ async def test_older_states_never_come_from_a_new_space_with_the_same_name(tmp_p
     leader.one(CreateSpaceOp("room"))
     for turn in range(3):
         leader.save("room", {"old": turn})
-    pinned = await leader.reads.pin("room", "lvc:3", "linearizable")
+    pinned = await leader.reads.pin("room", AtVersion(3), "linearizable")
     leader.one(DeleteSpaceOp("room"))
     leader.one(CreateSpaceOp("room"))
     for turn in range(5):

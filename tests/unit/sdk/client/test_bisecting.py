@@ -26,9 +26,9 @@ class World:
 
         return answer
 
-    async def moment(self, at: str) -> Any:
+    async def moment(self, at: Any) -> Any:
         return SimpleNamespace(
-            uid=1, lvc=int(at.removeprefix("lvc:")), at=None, by=None, program=None, address=None, tx_id=None
+            uid=1, lvc=int(str(at).removeprefix("lvc:")), at=None, by=None, program=None, address=None, tx_id=None
         )
 
     async def judge(self, lvc: int) -> bool | None:
