@@ -56,7 +56,7 @@ from lastgood_server.node.rollback.planning import (
     BulkRollbackPlan,
     plan_rollback,
 )
-from lastgood_server.node.rollback.resolve import without_overrides
+from lastgood_server.node.rollback.resolve import without_new_fields
 from lastgood_server.node.snapshots.retention import expire_snapshot, trim_rings
 from lastgood_server.node.snapshots.take import ROLLBACK_PREPARATION_MS_MAX, snapshot_older_state
 from lastgood_server.node.state.registry import PREPARED_ROLLBACK_TTL, Registry
@@ -234,7 +234,7 @@ class BulkRollbacks:
             if plan is None:
                 yield None
         if isinstance(plan, Refusal) and registry.level < REFUSAL_FIELDS:
-            plan = without_overrides(plan)
+            plan = without_new_fields(plan)
         if isinstance(plan, BulkRollbackPlan) and request.fence is not None:
             open_update = registry.updates.find_conflicting(request.fence, 0, NAME_HASH_LIMIT, 0)
             if open_update is not None:

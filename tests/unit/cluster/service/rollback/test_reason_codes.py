@@ -81,7 +81,7 @@ async def test_refusal_that_was_stored_at_an_older_level_is_still_redacted(empty
 
 
 @pytest.mark.parametrize("options", [{}, {"only": "gold"}], ids=["bulk", "selective"])
-async def test_prefix_of_an_update_is_named_only_within_the_requested_prefix(empty_leader, options):
+async def test_prefix_of_an_update_is_named_only_to_tokens_that_cover_it(empty_leader, options):
     leader = empty_leader
     for name in ("secret-1", "a1"):
         leader.one(ops.CreateSpaceOp(name))
@@ -89,5 +89,6 @@ async def test_prefix_of_an_update_is_named_only_within_the_requested_prefix(emp
     update = leader.one(ops.OpenUpdateOp("v2", 60_000, prefix="secret-"))
     leader.one(ops.ConfirmUpdateOp(update.id))
     response = await leader.answer(requests.PostRollbacks(prefix="a", update=update.id, dry_run=True, **options))
+    assert "was over the prefix 'secret-'" in str(response.body) + str(getattr(response.body, "without", ""))
     assert "was over other data" in str(body := redacted(leader, ("a",), response)) + str(getattr(body, "without", ""))
     assert "secret" not in str(body) + str(getattr(body, "without", ""))
