@@ -127,6 +127,12 @@ def contents(origin: Origin, value: Any) -> list[Hashable]:
     return [*{content_key(origin.node, value, is_stored=is_stored, keeps_order=True): None for is_stored in forms}]
 
 
+def strings(origin: Origin, value: Any) -> list[Hashable]:
+    """Returns the declared fields that hold text."""
+    fields = [field for field in origin.node.fields if isinstance(resolve_type(field.type, ""), inspect.StrType)]
+    return [tuple(_content_of(field, _field_of(value, field)) for field in fields)]
+
+
 def shared_values(origin: Origin, value: Any) -> list[Hashable]:
     """Returns the identities of the members that a copy shares with the loaded object."""
     identities: list[Hashable] = []

@@ -220,6 +220,45 @@ async def test_result_of_get_is_matched_by_field_key_or_equal_item(
     assert await room.load() == TABLE | (changes or {})
 
 
+@dataclass
+class Player:
+    name: str
+    team: str
+    wallet: Wallet
+
+
+def player_row(name: str, gold: int) -> dict[str, Any]:
+    return {"name": name, "team": "red", "wallet": {"gold": gold, "gems": name}}
+
+
+@pytest.mark.parametrize(
+    "code",
+    [
+        "table[1] = table.pop(2)",
+        "table[1] = table.pop(2); table[1].wallet = Wallet(7)",
+        "table[1], table[2] = table[2], table[1]",
+        "table[1].wallet, table[2].wallet = table[2].wallet, table[1].wallet",
+    ],
+)
+async def test_object_that_may_have_come_from_another_key_is_refused_after_get(room: lastgood.Space, code: str) -> None:
+    await room.save({1: player_row("Ann", 1), 2: player_row("Bob", 2)})
+    ranks = await room.store.get(room.name, dict[int, Player])
+    running(code)(ranks)
+    with pytest.raises(Unsavable, match=r"Modify the object that load\(\) returns"):
+        await room.save(ranks)
+
+
+@pytest.mark.parametrize(("gems", "golds"), [((10, 20), (2, 2)), ((10, 20), (3, 4)), ((10, 10), (2, 1))])
+async def test_key_decides_after_get_if_no_other_object_can_be_meant(
+    room: lastgood.Space, gems: Any, golds: Any
+) -> None:
+    await room.save({key: {"gold": key + 1, "gems": gems[key]} for key in range(2)})
+    wallets = await room.store.get(room.name, dict[int, Wallet])
+    wallets.update(enumerate(map(Wallet, golds)))
+    await room.save(wallets)
+    assert await room.load() == {key: {"gold": golds[key], "gems": gems[key]} for key in range(2)}
+
+
 async def test_removal_of_one_of_two_equal_items_is_refused_after_get(room: lastgood.Space) -> None:
     await room.save({"lines": [LINES[0], LINES[0] | {"by": "x"}]})
     table = await room.store.get(room.name, Table)
