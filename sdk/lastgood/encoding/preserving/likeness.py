@@ -98,20 +98,32 @@ def may_be_same(origin: Origin, value: Any) -> bool:
     """Returns False if a value has another ID, or none of the strings that could identify the loaded object."""
     if (loaded_ids := ids(origin, origin.instance)) and (new_ids := ids(origin, value)):
         return loaded_ids == new_ids
-    equal_strings = []
     for field in origin.node.fields:
         old, new = get_field(origin.instance, field.name), _field_of(value, field)
         if is_id(field.name) and old is not None and _content_of(field, old) != _content_of(field, new):
             return False
+    return not has_other_strings(origin, value)
+
+
+def has_other_strings(origin: Origin, value: Any) -> bool:
+    """Returns whether the loaded object has strings besides its ID that could identify it, and all of them differ."""
+    equal_strings = []
+    for field in origin.node.fields:
+        old = None if _is_own_id(field) else get_field(origin.instance, field.name)
         if type(old) is str and old and not _is_literal(field, old) and old != default_of_field(field):
-            equal_strings.append(old == new)
-    return any(equal_strings) or not equal_strings
+            equal_strings.append(old == _field_of(value, field))
+    return bool(equal_strings) and not any(equal_strings)
+
+
+def _is_own_id(field: Any) -> bool:
+    """Several objects may have the same `key` or `owner_id`."""
+    return field.name in ID_FIELDS and field.name != "key"
 
 
 def ids(origin: Origin, value: Any) -> list[Hashable]:
-    """Returns the object's own ID, if it has one. Several objects may have the same `key` or `owner_id`."""
+    """Returns the object's own ID, if it has one."""
     for field in origin.node.fields:
-        if field.name in ID_FIELDS and field.name != "key":
+        if _is_own_id(field):
             identifier = _field_of(value, field)
             return [] if identifier is None or identifier is MISSING else [_content_of(field, identifier)]
     return []

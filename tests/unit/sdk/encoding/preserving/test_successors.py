@@ -14,7 +14,7 @@ from lastgood.encoding.codecs.anything import pack_anything, pack_json_text, unp
 from lastgood.encoding.preserving.origins import OriginTracer
 from lastgood.encoding.preserving.rebuilding import Rebuilder
 from lastgood.encoding.preserving.unseen import find_unseen
-from tests.unit.sdk.encoding.preserving.attempts import as_json, change
+from tests.unit.sdk.encoding.preserving.attempts import as_json, change, trade
 
 
 @dataclass(frozen=True)
@@ -105,7 +105,6 @@ def running(code: str) -> Any:
         ("table.seats[4] = Wallet(2)", {"seats": {4: {"gold": 2, "gems": 4}}}),
         ("table.seats = {5: Wallet(1)}", {"seats": {5: {"gold": 1}}}),
         ("table.units = [Unit(2, 1), Unit(0, 1)]", {"units": [UNITS[2] | {"x": 1}, UNITS[0] | {"x": 1}]}),
-        ("table.leader = replace(table.units.pop(), x=1)", {"leader": UNITS[2] | {"x": 1}, "units": UNITS[:2]}),
         ("table.pinned.append(copy.copy(table.lines.pop()))", {"lines": LINES[:2], "pinned": LINES[2:]}),
     ],
 )
@@ -122,6 +121,7 @@ def test_successor_inherits_the_fields(pack: Any, way: Any, code: str, changes: 
         ("table.leader = Unit(8, 0)", "leader"),
         ("table.units[1] = Unit(8, 0)", "units/1"),
         ("table.lines = [Line('new')]", "lines/0"),
+        ("table.leader = None; table.units.append(Unit(7, 1))", "leader"),
     ],
 )
 def test_stranger_in_the_place_of_an_object_with_fields_is_refused(way: Any, code: str, path: str) -> None:
@@ -137,6 +137,29 @@ def test_id_does_not_identify_a_part_of_a_removed_object() -> None:
 
     saved = change(pack_anything({"ann": TABLE}), dict[str, Table], change_owner)
     assert unpack_anything(saved)["bob"]["leader"] == {"id": 7, "x": 0}
+
+
+@pytest.mark.parametrize("item_id", [1, "1"])
+@pytest.mark.parametrize("name", ["potion", "sword"])
+def test_equal_id_in_another_space_passes_nothing_on(item_id: Any, name: str) -> None:
+    item = make_dataclass("Item", [("id", type(item_id)), ("name", str)])
+
+    def remove_and_add(ann: list[Any], bob: list[Any]) -> None:
+        ann.pop()
+        bob.append(item(item_id, name))
+
+    stored = [pack_anything([{"id": item_id, "name": "sword", "bound_to": "ann"}]), pack_anything([])]
+    if name == "sword":
+        with pytest.raises(Unsavable, match=r"'bound_to'.*Move the loaded object"):
+            trade(stored, [list[item]] * 2, remove_and_add)
+    else:
+        assert unpack_anything(trade(stored, [list[item]] * 2, remove_and_add)[1]) == [{"id": item_id, "name": name}]
+
+
+def test_object_can_be_moved_and_then_replaced() -> None:
+    moved = by_save(pack_anything(TABLE), running("table.leader = table.units.pop()"))
+    saved = by_save(moved, running("table.leader = replace(table.leader, x=1)"))
+    assert unpack_anything(saved)["leader"] == UNITS[2] | {"x": 1}
 
 
 def test_value_that_several_objects_share_identifies_none() -> None:
