@@ -321,6 +321,25 @@ async def test_put_with_an_unknown_outcome_can_be_saved_again(room: lastgood.Spa
     assert await room.load() == value
 
 
+@pytest.mark.parametrize("fates", [["applied"] * 3, ["applied", "lost", "applied"]], ids=["applied", "mixed"])
+async def test_host_continues_after_consecutive_unknown_outcomes(room: lastgood.Space, fates: list[str]) -> None:
+    saver = room._new_state_saver()
+    await saver.load(None, None, None)
+    saver.memory._space = Doubtful(room)
+
+    async def conflict_or_fate(*args: Any, **options: Any) -> Any:
+        is_current = options["if_lvc"] == (await room.info()).lvc
+        return await (doubtful if is_current else room).tx(*args, **options)
+
+    doubtful = Doubtful(room, tx=list(fates))
+    saver.memory._space.tx = conflict_or_fate
+    for coins in range(len(fates)):
+        with pytest.raises(lastgood.UnknownOutcome):
+            await saver.save({"coins": coins}, None, saver.claim_own_version())
+    await saver.save({"coins": 9}, None, saver.claim_own_version())
+    assert await room.load() == {"coins": 9}
+
+
 async def test_save_with_unknown_outcome_outdates_other_objects_but_can_be_retried(room: lastgood.Space) -> None:
     await room.save({"coins": 0})
     first, second = await room.load(), await room.load()
