@@ -294,6 +294,17 @@ async def test_put_is_refused_under_the_conditional_policy(room: lastgood.Space)
     await room.save(state)
 
 
+@pytest.mark.parametrize("has_loaded", [False, True])
+async def test_put_obeys_a_policy_that_another_handle_has_set(room: lastgood.Space, has_loaded: bool) -> None:
+    await room.put({"coins": 9})
+    older = await room.store.space(room.name)
+    await room.set_policy({"conditional": True})
+    if has_loaded:
+        await older.load()
+    with pytest.raises(lastgood.PreconditionRequired):
+        await older.put({"coins": -1})
+
+
 # ---------------------------------------------------------------- Unknown outcomes
 
 
