@@ -18,6 +18,7 @@ from lastgood.client.saving.known_states import has_identity, known_states
 from lastgood.client.saving.loaded_states import NO_DEFAULT, StateHandle, StateTracker, last_saved_lvc
 from lastgood.encoding.codecs.anything import pack_anything
 from lastgood.encoding.frame import Unsavable
+from lastgood.encoding.preserving.dumps import check_dump_keys
 from lastgood.errors import Conflict, MissingBase, Refused
 
 REFUSALS_MAX: Final = 3
@@ -50,7 +51,7 @@ class SaveRules:
             self.last_save = Base(self._key)
 
     def claim(self, space: StateHandle, saver: _Saver, value: Any, named_base: Any) -> Claim:
-        """Returns what `value` may replace, and records its base. Raises MissingBase, without any effect.
+        """Returns what `value` may replace, and records its base. Raises MissingBase or Unsavable, without any effect.
 
         `named_base` is the argument `base`, or NO_DEFAULT.
         """
@@ -88,6 +89,7 @@ class SaveRules:
             return _HandleClaim(base, base, (base,), 0, equal_state=named_base if is_compared else NO_DEFAULT)
         if base is recorded:
             return _HandleClaim(base, base, (base,), 0)
+        check_dump_keys(self._key[1], value, named_base)
         is_conversion = base.unseen is not None and type(value) is not base.unseen.state_class
         saved = base.derive(named_base if is_conversion and base.original is None else base.original)
         if recorded is not None and recorded.parent is base:  # the program retries the same call

@@ -12,7 +12,7 @@ from enum import Enum
 from typing import Any, Final
 
 from lastgood.encoding.checks.diagnostics import find_differences
-from lastgood.encoding.checks.model_warnings import refuse_two_names, warn_of_rounding
+from lastgood.encoding.checks.model_warnings import warn_of_rounding, warn_of_two_names
 from lastgood.encoding.classes.mirrors import is_model
 from lastgood.encoding.classes.models import PLAIN_TYPES, accepted_names, has_validators, leaves, saved_form, to_plain
 from lastgood.encoding.frame import Unsavable
@@ -25,7 +25,7 @@ def load_model(cls: Any, data: Any) -> Any:
     if not is_model(cls):
         return data
     model = cls.model_validate(data, strict=False)
-    refuse_two_names(model, data)
+    warn_of_two_names(model, data)
     return model
 
 

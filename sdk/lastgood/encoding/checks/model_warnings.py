@@ -7,15 +7,15 @@ from typing import Any, Final
 from lastgood.encoding.checks.diagnostics import children, find_differences
 from lastgood.encoding.classes.mirrors import is_model
 from lastgood.encoding.classes.models import accepted_names, alternative_names, has_alternative_names
-from lastgood.encoding.classes.schema import two_names_error
+from lastgood.encoding.classes.schema import report_two_names
 from lastgood.process.once import is_first_time
 
 _log: Final = logging.getLogger("lastgood.save")
 _CONTAINER_TYPES: Final = frozenset({dict, list, tuple, set, frozenset})
 
 
-def refuse_two_names(model: Any, data: Any) -> None:
-    """Raises Incompatible if `data`, from which `model` was loaded, has different values under two names of a field."""
+def warn_of_two_names(model: Any, data: Any) -> None:
+    """Warns if `data`, from which `model` was loaded, has different values under two names of a field."""
     cls: Any = type(model)
     pending = [(model, data)] if has_alternative_names(cls) else []
     while pending:
@@ -34,7 +34,7 @@ def refuse_two_names(model: Any, data: Any) -> None:
                 stored_names = [name for name in names if name in stored]
                 for other_name in stored_names[1:]:
                     if other_name in alternative_names(cls) and stored[other_name] != stored[stored_names[0]]:
-                        raise two_names_error(cls, stored_names[0], other_name)
+                        report_two_names(cls, stored_names[0], other_name)
                 pending += [(getattr(value, field, None), stored[name]) for name in stored_names[:1]]
         else:
             pending += [(child, stored.get(step[1:])) for step, child in children(value)]

@@ -3,11 +3,11 @@
 A `node` is msgspec's description of a type (`msgspec.inspect`). Schemas identify classes by their fields.
 """
 
+import logging
 import typing
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
-from itertools import chain
-from typing import Any, Final
+from typing import Any, Final, NoReturn
 
 import msgspec
 from msgspec import inspect
@@ -16,17 +16,15 @@ from lastgood.encoding.classes.declarations import class_of, field_types, resolv
 from lastgood.encoding.classes.defaults import OBJECT_NODES, child_types
 from lastgood.encoding.classes.pydantic_dataclasses import default_of, is_field_info
 from lastgood.encoding.frame import Incompatible, Unsavable
+from lastgood.process.once import is_first_time
 
+type TwoNamesHandler = Callable[[type, str, str], None]
+"""Receives a class, and two names of one of its fields that have different values. The first takes precedence."""
+
+_log: Final = logging.getLogger("lastgood.load")
 _POSITIONAL_ERROR: Final = (
     "is saved by position, so a field that is added or moved would be misread: use a dataclass or Struct"
 )
-_STORED_TYPES: Final[dict[type, tuple[type, ...]]] = {
-    inspect.NoneType: (type(None),),
-    inspect.BoolType: (bool,),
-    inspect.IntType: (int, float),  # a field may be widened while it is renamed
-    inspect.FloatType: (int, float),
-    inspect.StrType: (str,),
-}
 
 
 def describe_type(declared_type: Any, name: str) -> inspect.Type:
@@ -113,77 +111,26 @@ def default_of_field(field: Any) -> Any:
     return field.default
 
 
-def two_names_error(cls: type, name: str, other_name: str) -> Incompatible:
-    return Incompatible(
-        f"a {cls.__name__} has different values in {name!r} and {other_name!r}, which are two names of one field, so "
-        "two versions of the program would lose each other's changes. Merge the values in a change without a type. "
-        "Rename the attribute, and never the stored name"
-    )
-
-
-def refuse_possible_renames(node: Any, values: list[Any]) -> None:
-    """Raises Incompatible if a type would read a default, although a newer schema may have renamed the field.
-
-    `values` are decoded data of that schema, at the place of `node`. A memento does not record renames.
-    """
-    if isinstance(node, inspect.Metadata):
-        refuse_possible_renames(node.type, values)
-    elif isinstance(node, OBJECT_NODES):
-        tag_field, tag = getattr(node, "tag_field", None), getattr(node, "tag", None)
-        rows = [row for row in values if type(row) is dict and (tag_field is None or row.get(tag_field, tag) == tag)]
-        declared_names = {tag_field, *(field.encode_name for field in node.fields)}
-        for field in node.fields if rows else ():
-            members = [row[field.encode_name] for row in rows if field.encode_name in row]
-            refuse_possible_renames(field.type, members)
-            for row in rows if len(members) < len(rows) else ():
-                if field.encode_name not in row:
-                    refuse_possible_rename(node, field, {name: row[name] for name in row if name not in declared_names})
-    elif isinstance(node, inspect.DictType):
-        refuse_possible_renames(node.value_type, [*chain(*(row.values() for row in values if type(row) is dict))])
-    else:
-        for index, (_, child) in enumerate(child_types(node)):
-            if isinstance(node, inspect.UnionType):
-                refuse_possible_renames(child, values)
-            else:
-                part = slice(index, index + 1) if isinstance(node, inspect.TupleType) else slice(None)
-                refuse_possible_renames(child, [*chain(*(row[part] for row in values if type(row) is list))])
-
-
-def refuse_possible_rename(node: Any, field: Any, undeclared: dict[Any, Any]) -> None:
-    """Raises Incompatible if an undeclared field could be the value of a missing one, and is not its default."""
-    names = [name for name, value in undeclared.items() if _may_describe(field.type, value)]
-    if not names or (default := default_of_field(field)) is msgspec.NODEFAULT:
-        return
-    with suppress(TypeError):
-        default = msgspec.to_builtins(default, builtin_types=(bytes,))
-    for name in names:
-        if undeclared[name] != (list(default) if isinstance(default, tuple) else default):
-            declared_name = f"{node.cls.__name__}.{field.name}"
-            raise Incompatible(
-                f"the state has a newer schema without {declared_name}, which may have been renamed to {name!r}, so "
-                f"its default could be wrong. If it was renamed, pass renamed={{{declared_name!r}: {name!r}}} to this "
-                "code's codec. If it was removed, list it in exclude="
-            )
-
-
-def _may_describe(node: Any, value: Any) -> bool:
-    """Returns False if a decoded value certainly has another type."""
-    if isinstance(node, inspect.Metadata):
-        return _may_describe(node.type, value)
-    if isinstance(node, inspect.UnionType):
-        return any(_may_describe(member, value) for member in node.types)
-    if isinstance(node, (*OBJECT_NODES, inspect.DictType)):
-        return isinstance(value, dict)
-    if child_types(node):
-        return isinstance(value, list)
-    if type(node) in _STORED_TYPES:
-        return type(value) in _STORED_TYPES[type(node)] or (
-            isinstance(value, float) and float in _STORED_TYPES[type(node)]
+def report_two_names(cls: type, used_name: str, ignored_name: str) -> None:
+    """Warns once that a loaded state has different values under two names of one field."""
+    if is_first_time("two names", cls, ignored_name):
+        _log.warning(
+            "a stored %s has different values in %r and %r, which are two names of one field, so the value of %r is "
+            "ignored. If two versions of the program write this state, they lose each other's changes: rename the "
+            "attribute, and never the stored name",
+            cls.__name__,
+            used_name,
+            ignored_name,
+            ignored_name,
         )
-    if isinstance(node, inspect.EnumType | inspect.LiteralType):
-        members = node.values if isinstance(node, inspect.LiteralType) else [member.value for member in node.cls]
-        return type(value) in map(type, members)
-    return isinstance(node, inspect.AnyType) or not isinstance(value, dict | list | int | None)
+
+
+def refuse_two_names(cls: type, name: str, other_name: str) -> NoReturn:
+    raise Incompatible(
+        f"a {cls.__name__} would have different values in {name!r} and {other_name!r}, which are two names of one "
+        "field, so two versions of the program would lose each other's changes; nothing was saved. Merge the values in "
+        f"a change without a type. If {other_name!r} is a separate field, declare it"
+    )
 
 
 class FieldRenamer:
@@ -216,11 +163,11 @@ class FieldRenamer:
     def __bool__(self) -> bool:
         return bool(self.new_names_by_class)
 
-    def __call__(self, plain_data: Any) -> Any:
+    def __call__(self, plain_data: Any, on_two_names: TwoNamesHandler | None = None) -> Any:
         """Returns untyped decoded data with the current field names."""
-        return self._rename_within(self._root, plain_data)
+        return self._rename_within(self._root, plain_data, on_two_names)
 
-    def _rename_within(self, node: Any, value: Any) -> Any:
+    def _rename_within(self, node: Any, value: Any, on_two_names: TwoNamesHandler | None) -> Any:
         if isinstance(node, inspect.UnionType):
             for member in node.types:
                 tag_field = getattr(member, "tag_field", None)
@@ -228,30 +175,33 @@ class FieldRenamer:
                 if tag_field is None or (
                     isinstance(value, dict) and value.get(tag_field) == getattr(member, "tag", None)
                 ):
-                    value = self._rename_within(member, value)
+                    value = self._rename_within(member, value, on_two_names)
         elif isinstance(value, dict):
             if isinstance(node, OBJECT_NODES):
-                return self._rename_fields(node, value)
+                return self._rename_fields(node, value, on_two_names)
             if isinstance(node, inspect.DictType):
-                return {key: self._rename_within(node.value_type, child) for key, child in value.items()}
+                return {key: self._rename_within(node.value_type, child, on_two_names) for key, child in value.items()}
         elif isinstance(value, list):
             if isinstance(node, inspect.TupleType):
                 if len(value) == len(node.item_types):
                     return [
-                        self._rename_within(item_type, child)
+                        self._rename_within(item_type, child, on_two_names)
                         for item_type, child in zip(node.item_types, value, strict=True)
                     ]
             elif hasattr(node, "item_type"):
-                return [self._rename_within(node.item_type, item) for item in value]
+                return [self._rename_within(node.item_type, item, on_two_names) for item in value]
         return value
 
-    def _rename_fields(self, node: Any, value: dict[Any, Any]) -> dict[Any, Any]:
+    def _rename_fields(self, node: Any, value: dict[Any, Any], on_two_names: TwoNamesHandler | None) -> dict[Any, Any]:
         new_names = self.new_names_by_class.get(node.cls.__name__, {})
         types = {field.encode_name: field.type for field in node.fields}
         fields = {key: child for key, child in value.items() if key not in new_names}
         for old_name, new_name in new_names.items():
             if old_name in value:
                 used = fields.setdefault(new_name, value[old_name])
-                if used is not value[old_name] and used != value[old_name]:
-                    raise two_names_error(node.cls, new_name, old_name)
-        return {key: self._rename_within(types[key], child) if key in types else child for key, child in fields.items()}
+                if on_two_names and used is not value[old_name] and used != value[old_name]:
+                    on_two_names(node.cls, new_name, old_name)
+        return {
+            key: self._rename_within(types[key], child, on_two_names) if key in types else child
+            for key, child in fields.items()
+        }

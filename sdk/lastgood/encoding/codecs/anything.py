@@ -23,16 +23,9 @@ from lastgood.encoding.checks.model_validation import load_model
 from lastgood.encoding.classes.declarations import explain_recursive_alias
 from lastgood.encoding.classes.defaults import DefaultsFiller
 from lastgood.encoding.classes.mirrors import has_fields, is_model
-from lastgood.encoding.classes.schema import refuse_possible_renames
 from lastgood.encoding.codecs.plain import NO_SCHEMA, pack_plain, unpack_plain
 from lastgood.encoding.codecs.protobuf import ProtobufCodec
-from lastgood.encoding.codecs.structs import (
-    Codec,
-    DeferredChecks,
-    StructCodec,
-    accepting_possible_renames,
-    encode_payload,
-)
+from lastgood.encoding.codecs.structs import Codec, DeferredChecks, StructCodec, encode_payload
 from lastgood.encoding.frame import DamagedMemento, Incompatible, Kind, Memento, Unsavable
 
 VALUE_SCHEMA: Final = "value"
@@ -78,18 +71,16 @@ def pack_anything(value: Any, deferred_checks: DeferredChecks | None = None) -> 
     return pack_plain(value, VALUE_SCHEMA, deferred_checks=deferred_checks)
 
 
-def unpack_anything(memento: Memento, kind: Any = None, *, accepts_renames: bool = False) -> Any:
+def unpack_anything(memento: Memento, kind: Any = None) -> Any:
     """Decodes a memento with `kind`, which is a class or a codec, or as plain data. Raises Incompatible or
     DamagedMemento.
-
-    With `accepts_renames`, a field that a newer schema may have renamed gets its default, which the caller must hide.
     """
     if kind is Memento:
         return memento
     if kind is not None and (has_fields(type(kind)) or is_model(type(kind))):
         raise TypeError(f"pass the class {type(kind).__name__}, not an instance of it")
     if hasattr(kind, "unpack"):
-        return (accepting_possible_renames(kind) if accepts_renames and memento.version > 1 else kind).unpack(memento)
+        return kind.unpack(memento)
     if memento.kind is Kind.PROTOBUF:
         if not hasattr(kind, "DESCRIPTOR"):
             raise Incompatible(
@@ -111,8 +102,6 @@ def unpack_anything(memento: Memento, kind: Any = None, *, accepts_renames: bool
         defaults = _defaults_of(kind)
         defaults.complete_pydantic_dataclasses(value)
         defaults.fill(value)  # no codec does this when an object in a dict or list is saved again
-        if memento.version > 1 and not accepts_renames and getattr(kind, "__name__", "").lower() == memento.schema:
-            refuse_possible_renames(type_info(kind), [GENERIC_DECODERS[memento.kind](memento.payload)])
     except msgspec.ValidationError as error:
         raise Incompatible(f"{error}: the state was saved as {memento.schema!r} version {memento.version}") from error
     except (msgspec.DecodeError, ValueError, RecursionError) as error:

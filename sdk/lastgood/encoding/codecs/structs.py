@@ -21,7 +21,7 @@ from lastgood.encoding.classes.declarations import explain_recursive_alias
 from lastgood.encoding.classes.defaults import DefaultsFiller
 from lastgood.encoding.classes.fingerprints import fingerprint, possible_fingerprints
 from lastgood.encoding.classes.mirrors import MirrorBuilder, build_mirror, has_fields
-from lastgood.encoding.classes.schema import FieldRenamer, describe_type, refuse_possible_renames, reject_bytes_fields
+from lastgood.encoding.classes.schema import FieldRenamer, describe_type, reject_bytes_fields, report_two_names
 from lastgood.encoding.frame import DamagedMemento, Incompatible, Kind, Memento, Unsavable, check_name_and_versions
 
 # Type checkers cannot derive a result type from these, such as `A | B`. A class is deliberately not among them, so that
@@ -180,7 +180,6 @@ class _TypedCodec[S](VersionedCodec):
             self.name, self._alternative_name = "optional", "union"
         self.kind: Any = kind
         self._checked = checked
-        self._refuses_possible_renames = True
         self._excluded = frozenset(ensure_list(exclude))
         try:
             self._mirrors, self._mirror = build_mirror(kind, self._excluded)
@@ -274,13 +273,12 @@ class _TypedCodec[S](VersionedCodec):
         self._check_readable(memento)
         try:
             if self._renames and self._may_have_old_names(memento):
-                plain_data = self._renames(self._format.decode(memento.payload))
+                # A newer version may have reused an old name for another field.
+                on_two_names = None if memento.version > self.version else report_two_names
+                plain_data = self._renames(self._format.decode(memento.payload), on_two_names)
                 saved_state = self._decode(self._format.encode(plain_data))
             else:
                 saved_state = self._decode(memento.payload)
-            if memento.version > self.version and self._refuses_possible_renames and not self._has_own_fields(memento):
-                plain_data = self._format.decode(memento.payload)
-                refuse_possible_renames(self._root, [self._renames(plain_data) if self._renames else plain_data])
         except msgspec.ValidationError as error:
             raise Incompatible(
                 f"{self._error_text(error)}: the memento has version {memento.version}, but this code has version "
@@ -314,21 +312,11 @@ def without_round_trip_check[S](codec: Codec[S]) -> Codec[S]:
     return unchecked_codec
 
 
-def accepting_possible_renames(kind: Any) -> Any:
-    """Returns a copy of a typed codec that reads the default of a field that a newer version may have renamed."""
-    if not isinstance(kind, _TypedCodec):
-        return kind
-    lenient_codec = copy(kind)
-    lenient_codec._refuses_possible_renames = False
-    return lenient_codec
-
-
 class StructCodec[S](_TypedCodec[S]):
     """Saves dataclasses and msgspec Structs as msgpack: compact, fast, fields by name.
 
     Newer code reads old mementos and older code new ones. Fields may be added with a default, removed, renamed
-    (`renamed=`) or widened (`int` to `float`, `str` to `str | None`). Other changes are Incompatible, and so is a
-    newer memento that may have renamed a field of this code.
+    (`renamed=`) or widened (`int` to `float`, `str` to `str | None`). Other changes are Incompatible.
 
     >>> @dataclasses.dataclass
     ... class Game:

@@ -7,6 +7,7 @@ import msgspec
 import pytest
 
 import lastgood
+from lastgood.encoding.codecs.anything import unpack_anything
 
 CODECS = [lastgood.StructCodec, lastgood.JsonCodec]
 pytestmark = pytest.mark.parametrize("make", CODECS)
@@ -76,33 +77,37 @@ def test_renames_apply_in_tagged_structs(make: Any) -> None:
     assert read == [new(3), shield(4)]
 
 
-def test_two_names_of_a_field_must_have_the_same_value(make: Any) -> None:
+def test_new_field_name_takes_precedence_over_old(make: Any) -> None:
     both = player(name=str, health=int, hp=int)
     new = player(name=str, hp=int)
-    assert carried(make, both, new, both("Ann", 7, 7), renamed={"Player.hp": "health"}) == new("Ann", 7)
-    with pytest.raises(lastgood.Incompatible, match="different values in 'hp' and 'health'"):
-        carried(make, both, new, both("Ann", 7, 8), renamed={"Player.hp": "health"})
+    assert carried(make, both, new, both("Ann", 7, 8), renamed={"Player.hp": "health"}) == new("Ann", 8)
+
+
+def test_newer_version_may_reuse_an_old_name(make: Any, caplog: pytest.LogCaptureFixture) -> None:
+    second, third = player(hp=int), player(hp=int, health=str)
+    saved = make(third, version=3).pack(third(7, "poisoned"))
+    assert make(second, version=2, renamed={"Player.hp": "health"}).unpack(saved) == second(7)
+    assert caplog.messages == []
 
 
 @pytest.mark.parametrize("wrap", [lambda one: one, lambda one: {"a": [None, one]}, lambda one: (1, one)])
-def test_older_code_does_not_read_the_default_of_a_renamed_field(make: Any, wrap: Any) -> None:
+def test_older_code_reads_a_renamed_field_with_the_reverse_rename(make: Any, wrap: Any) -> None:
     def codec(cls: Any, version: int, **options: Any) -> Any:
         kind = {dict: dict[str, list[cls | None]], tuple: tuple[int, cls]}.get(type(wrap(None)), cls)
         return make(kind, name="player", version=version, **options)
 
     old, new = player(banned=(bool, False)), player(blocked=(bool, False))
     save = codec(new, 2, renamed={"Player.blocked": "banned"}).pack
-    with pytest.raises(lastgood.Incompatible, match=r"renamed=\{'Player.banned': 'blocked'\}"):
-        codec(old, 1).unpack(save(wrap(new(True))))
     assert codec(old, 1, renamed={"Player.banned": "blocked"}).unpack(save(wrap(new(True)))) == wrap(old(True))
-    assert codec(old, 1).unpack(save(wrap(new(False)))) == wrap(old(False))
 
 
-def test_older_code_reads_the_default_of_a_field_that_was_evidently_removed(make: Any) -> None:
-    old, new = player(name=str, mana=(int, 5)), player(name=str, title=str, tags=list[int], is_vip=bool)
-    assert make(old, version=1).unpack(make(new, version=2).pack(new("Ann", "Dr", [1], True))) == old("Ann", 5)
-    new = player(name=str, level=int)
-    assert make(old, version=1, exclude="Player.mana").unpack(make(new, version=2).pack(new("Ann", 3))) == old("Ann", 5)
+@pytest.mark.parametrize(("kind", "default", "value"), [(int, 5, 3), (bool, False, True), (str | None, None, "Dr")])
+def test_field_may_be_removed_while_another_of_its_type_is_added(
+    make: Any, kind: Any, default: Any, value: Any
+) -> None:
+    reader, writer = player(name=str, missing=(kind, default)), player(name=str, undeclared=kind)
+    saved = make(writer, version=2).pack(writer("Ann", value))
+    assert make(reader, version=1).unpack(saved) == unpack_anything(saved, reader) == reader("Ann", default)
 
 
 def test_widened_type_is_converted(make: Any) -> None:

@@ -414,15 +414,36 @@ def test_removed_field_whose_use_is_invisible_cannot_be_changed(kind, default, o
         change(stored, old, lambda unit: setattr(unit, "mark", other))
 
 
-@pytest.mark.parametrize("has_codec", [True, False])
-@pytest.mark.parametrize(("kind", "default", "other"), [(bool, False, True), (str | None, None, "ann")])
-def test_renamed_field_whose_use_is_invisible_is_incompatible(kind, default, other, has_codec):
-    old_unit, new_unit = (make_dataclass("Unit", [(name, kind, default)]) for name in ("banned", "blocked"))
-    old = StructCodec(old_unit, version=1) if has_codec else old_unit
-    stored = StructCodec(new_unit, version=2, renamed={"Unit.blocked": "banned"}).pack(new_unit(other))
-    for read in (change, unpack_anything):
-        with pytest.raises(Incompatible, match=r"Unit\.banned.*'blocked'"):
-            read(stored, old)
+def test_older_codec_refuses_a_change_if_a_flag_may_have_been_renamed():
+    old_unit, new_unit = (make_dataclass("Unit", [(name, bool, False)]) for name in ("banned", "blocked"))
+    old, new = StructCodec(old_unit, version=1), StructCodec(new_unit, version=2, renamed={"Unit.blocked": "banned"})
+    assert change(new.pack(new_unit(False)), old) == new.pack(new_unit(False))
+    stored = new.pack(new_unit(True))
+    with pytest.raises(Incompatible, match=r"renamed=\{'Unit.banned': 'blocked'\}"):
+        change(stored, old)
+    completed = change(stored, None, lambda unit: unit.update(banned=False))
+    assert change(completed, old) == completed
+
+
+@pytest.mark.parametrize(
+    ("has_codec", "kind", "default", "other"), [(False, bool, False, True), (True, str | None, None, "ann")]
+)
+def test_change_warns_of_another_default_that_may_have_been_renamed(has_codec, kind, default, other, caplog):
+    reader, writer = (make_dataclass("Unit", [(name, kind, default)]) for name in ("mark", "title"))
+    stored = StructCodec(writer, version=2).pack(writer(other))
+    assert change(stored, StructCodec(reader, version=1) if has_codec else reader) == stored
+    (warning,) = caplog.messages
+    assert "p0/mark" in warning and "'title'" in warning
+
+
+def test_codec_reads_but_does_not_delete_a_value_that_another_writer_stored_under_an_old_name(caplog):
+    purse = make_dataclass("Purse", [("coins", int, 0)])
+    codec = StructCodec(purse, version=2, renamed={"Purse.coins": "gold"})
+    both = change(codec.pack(purse(5)), None, lambda state: state.update(gold=6))
+    assert codec.unpack(both) == purse(5)
+    assert "'coins' and 'gold'" in caplog.text
+    with pytest.raises(Incompatible, match="two names"):
+        change(both, codec)
 
 
 def test_older_codec_that_knows_a_rename_changes_the_field_under_its_new_name():

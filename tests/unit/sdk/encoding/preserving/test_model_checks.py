@@ -46,17 +46,30 @@ class Bank(BaseModel):
 
 
 @pytest.mark.parametrize(("kind", "wrap"), [(Wallet, dict), (Bank, lambda data: {"wallets": {"1": [None, data]}})])
-def test_two_names_with_different_values_are_incompatible(kind, wrap):
+def test_two_names_with_different_values_warn_once(kind, wrap, caplog):
     for data in ({"gold": 1}, {"coins": 1, "gold": 1}):
         unpack_anything(as_json(wrap(data)), kind)
-    with pytest.raises(Incompatible, match="Wallet has different values in 'coins' and 'gold'"):
+    assert caplog.messages == []
+    for _ in range(2):
         unpack_anything(as_json(wrap({"coins": 1, "gold": 2})), kind)
+    (warning,) = caplog.messages
+    assert "Wallet has different values in 'coins' and 'gold'" in warning
 
 
 @pytest.mark.parametrize("pack", [pack_anything, as_json])
-def test_field_that_is_stored_under_two_names_cannot_be_changed(pack):
+@pytest.mark.parametrize("gold", [10, 5])
+def test_field_that_is_stored_under_two_names_cannot_be_changed(pack, gold):
     with pytest.raises(Incompatible, match="two names"):
-        change(pack({"coins": 10, "gold": 10}), Wallet, lambda wallet: setattr(wallet, "coins", 20))
+        change(pack({"coins": 10, "gold": gold}), Wallet, lambda wallet: setattr(wallet, "coins", 20))
+
+
+@pytest.mark.parametrize("pack", [pack_anything, as_json])
+def test_view_that_falls_back_to_an_undeclared_field_can_change_other_fields(pack):
+    view = create_model("View", gold=(int, 0), label=(str, Field(validation_alias=AliasChoices("nickname", "login"))))
+    names = {"nickname": "Annie", "login": "ann1"}
+    stored = pack(names | {"gold": 1})
+    assert unpack_anything(stored, view).label == "Annie"
+    assert unpack_anything(change(stored, view, earn)) == names | {"gold": 2}
 
 
 def test_field_may_fall_back_to_another_field():

@@ -341,6 +341,47 @@ async def test_save_keeps_the_stored_name_of_a_field_and_refuses_two(room: lastg
     wallet.coins += 10
     with pytest.raises(Incompatible, match="two names"):
         await room.save(wallet)
+    with pytest.raises(Incompatible, match="two names"):
+        await room.save(wallet.model_dump(), base=wallet)
+
+
+class PurseModel(BaseModel):
+    coins: int = Field(0, alias="gold")
+
+
+class Vault(BaseModel):
+    purses: dict[str, list[PurseModel | None]]
+
+
+class PurseStruct(msgspec.Struct):
+    coins: int = msgspec.field(default=0, name="gold")
+
+
+@pytest.mark.parametrize("extra", [{}, {"gems": 3}])
+@pytest.mark.parametrize(
+    ("kind", "wrap"),
+    [
+        (PurseModel, dict),
+        (PurseStruct, dict),
+        (list[PurseModel], lambda purse: [purse]),
+        (Vault, lambda purse: {"purses": {"ann": [None, purse]}}),
+    ],
+)
+async def test_dump_needs_the_stored_names(room: lastgood.Space, kind: Any, wrap: Any, extra: Any) -> None:
+    await room.save(wrap({"gold": 5} | extra))
+    state = await room.load(kind)
+    with pytest.raises(Unsavable, match=r"coins would not be loaded.*'gold'"):
+        await room.save(wrap({"coins": 5}), base=state)
+    await room.save(wrap({"gold": 5}), base=state)
+    assert await room.load() == wrap({"gold": 5} | extra)
+
+
+async def test_dump_may_have_any_name_that_the_model_reads(room: lastgood.Space) -> None:
+    await room.save({"gold": 5})
+    wallet = await room.load(Wallet)
+    wallet.coins = 6
+    await room.save(wallet.model_dump(), base=wallet)
+    assert await room.load(Wallet) == wallet
 
 
 class Board(BaseModel):
