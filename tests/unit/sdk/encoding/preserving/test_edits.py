@@ -119,7 +119,7 @@ def test_typed_saves_have_the_same_result_as_saves_of_the_complete_data(data: An
     for steps in saves:
         play(steps, dict, expected, expected)
         play(steps, Item, player, player)
-        stored, unseen = unseen.pack(player, None) if unseen else (pack_anything(player), None)
+        stored, unseen = unseen.pack(player, None)[:2] if unseen else (pack_anything(player), None)
         assert unpack_anything(stored) == expected
 
 

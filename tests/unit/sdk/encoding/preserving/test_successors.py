@@ -197,6 +197,52 @@ async def test_autosave_of_a_dump_follows_a_capped_list(room: lastgood.Space) ->
         assert (await room.store.get(room.name))["lines"] == expected
 
 
+@pytest.mark.parametrize("is_exact", [False, True])
+@pytest.mark.parametrize("is_copied", [False, True])
+async def test_saved_dump_is_the_next_base(room: lastgood.Space, is_exact: bool, is_copied: bool) -> None:
+    await room.save(dict(TABLE))
+    table = await room.load(Table)
+    dump = asdict(table) | ({} if is_exact else {"seats": {}})
+    await room.save(dump, base=table)
+    table.lines.clear()  # the dump no longer depends on the state
+    guest = {"name": "Bob", "wallet": {"gold": 1}, "status": "seated"}
+    for changes in ({"guest": None, "seats": {}}, {"guest": guest, "seats": {4: {"gold": 1}}}):
+        base, dump = dump, dict(dump) if is_copied else dump
+        dump |= changes
+        await room.save(dump, base=base)
+        assert await room.store.get(room.name) == TABLE | changes
+
+
+async def test_key_that_a_dump_has_added_can_be_deleted(room: lastgood.Space) -> None:
+    await room.save(dict(TABLE))
+    table = await room.load(Table)
+    await room.save(dump := asdict(table) | {"note": 1}, base=table)
+    del dump["note"]
+    await room.save(dump)
+    assert await room.load() == TABLE
+
+
+async def test_saved_dump_that_no_longer_fits_the_class_must_be_loaded_again(room: lastgood.Space) -> None:
+    await room.save(dict(TABLE))
+    table = await room.load(Table)
+    await room.save(dump := asdict(table) | {"pinned": 0}, base=table)
+    with pytest.raises(lastgood.Incompatible, match="load the state again"):
+        await room.save(dump)
+    await room.save(await room.load())
+    assert await room.load() == TABLE | {"pinned": 0}
+
+
+async def test_saved_object_of_another_class_is_the_next_base(room: lastgood.Space) -> None:
+    await room.save(dict(TABLE))
+    table = await room.load(Table)
+    converted = make_dataclass("NewTable", [], bases=(Table,))(**vars(table))
+    await room.save(converted, base=table)
+    for seats in ({}, {4: Wallet(1)}):
+        converted.seats = seats
+        await room.save(converted)
+    assert await room.load() == TABLE | {"seats": {4: {"gold": 1}}}
+
+
 async def test_dumps_of_the_items_of_a_loaded_list_keep_their_fields(room: lastgood.Space) -> None:
     await room.save(list(LINES))
     lines = await room.load(list[Line])
@@ -205,14 +251,13 @@ async def test_dumps_of_the_items_of_a_loaded_list_keep_their_fields(room: lastg
     assert await room.load() == [LINES[2], LINES[1], LINES[0] | {"likes": 1}]
 
 
-@pytest.mark.parametrize(
-    "dump", [msgspec.to_builtins, lambda bag: {"all_items": [*map(msgspec.structs.asdict, bag.all_items)]}]
-)
-async def test_dump_may_have_the_stored_names_or_those_of_the_attributes(room: lastgood.Space, dump: Any) -> None:
+async def test_dump_must_have_the_stored_names(room: lastgood.Space) -> None:
     item = msgspec.defstruct("Item", [("use_count", int)], rename="camel")
     await room.save({"allItems": [{"useCount": 1, "rune": number} for number in range(2)]})
     bag = await room.load(msgspec.defstruct("Bag", [("all_items", list[item])], rename="camel"))
-    await room.save(dump(bag), base=bag)
+    with pytest.raises(Unsavable, match="allItems"):
+        await room.save({"all_items": [*map(msgspec.structs.asdict, bag.all_items)]}, base=bag)
+    await room.save(msgspec.to_builtins(bag), base=bag)
     (items,) = (await room.load()).values()
     assert [row["rune"] for row in items] == [0, 1]
 
