@@ -155,6 +155,11 @@ def shared_values(origin: Origin, value: Any) -> list[Hashable]:
     return identities
 
 
+def identities(origin: Origin, value: Any) -> list[Hashable]:
+    """Returns what identifies the loaded object itself, or a copy of it."""
+    return [id(value), *shared_values(origin, value)]
+
+
 def _is_decoded(field: Any, member: Any, stored: Any) -> bool:
     """Returns whether a value was created by the load. Defaults, literals and single characters are shared."""
     if type(member) is str:
