@@ -47,6 +47,7 @@ class Base:
     parent: Base | None = None  # the base that was named for the object, until the object is saved
     writer: Base | None = None  # the last save of the handle that has saved the object without any base
     refusals: Refusals | None = None
+    is_shared: bool = False  # the object is a default that other callers may have received too, such as a sentinel
 
     def derive(self, original: Any = None) -> Base:
         """Returns the base of a value that is derived from this one's object."""
@@ -57,7 +58,7 @@ class Base:
 
     def advance(self, uid: int, epoch: int, lvc: int) -> None:
         self.uid, self.epoch, self.lvc = uid, epoch, lvc
-        self.uncertain_tx_ids = ()
+        self.uncertain_tx_ids, self.is_shared = (), False
         self.parent = self.refusals = None
 
     @classmethod

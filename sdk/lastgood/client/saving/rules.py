@@ -16,6 +16,7 @@ from weakref import WeakValueDictionary
 from lastgood.client.saving.bases import Base, Claim, LoadCounter, Refusals, SpaceKey
 from lastgood.client.saving.known_states import has_identity, known_states
 from lastgood.client.saving.loaded_states import NO_DEFAULT, StateHandle, StateTracker, last_saved_lvc
+from lastgood.encoding.classes.mirrors import has_fields
 from lastgood.encoding.codecs.anything import pack_anything
 from lastgood.encoding.frame import Unsavable
 from lastgood.encoding.preserving.dumps import check_dump_keys
@@ -94,7 +95,8 @@ class SaveRules:
         saved = base.derive(named_base if is_conversion and base.original is None else base.original)
         if recorded is not None and recorded.parent is base:  # the program retries the same call
             saved.uncertain_tx_ids = recorded.uncertain_tx_ids
-        return _HandleClaim(base, saved, (saved,) if _supersedes(value, named_base) else (base, saved), 0)
+        is_superseded = _supersedes(value, named_base) if type(value) is type(named_base) else base.is_shared
+        return _HandleClaim(base, saved, (saved,) if is_superseded else (base, saved), 0)
 
     def _refuse_without_base(self, *, is_named: bool) -> NoReturn:
         problem = (
@@ -140,10 +142,7 @@ class _HandleClaim(Claim):
 
 def _supersedes(value: Any, base: Any) -> bool:
     """Returns whether `base` lacks the changes in `value`, so that a later value from it would erase them."""
-    cls = type(value)
-    if cls is not type(base):
-        return False
-    if cls.__eq__ is not object.__eq__:  # type: ignore[comparison-overlap]
+    if type(value).__eq__ is not object.__eq__:  # type: ignore[comparison-overlap]
         with suppress(Exception):  # arrays compare by element
             return bool(value != base)
     with suppress(Unsavable):
@@ -151,8 +150,10 @@ def _supersedes(value: Any, base: Any) -> bool:
     return True
 
 
-def record_returned(state: object, base: Base, size_bytes: int) -> None:
+def record_returned(state: object, base: Base, size_bytes: int, default: object = NO_DEFAULT) -> None:
     """Records a state that `load`, `get` or `change` is about to return."""
+    if state is default:  # it was not copied
+        base.is_shared = not has_fields(type(state)) or known_states.find(state, base.space) is not None
     if _load_counters and (loads := _load_counters.get(base.space)) is not None:
         loads.count += 1
     known_states.add(state, base, size_bytes)

@@ -492,6 +492,25 @@ async def test_default_without_an_equal_copy_is_returned_itself(room: lastgood.S
     assert await room.load(default=default) is default
 
 
+@pytest.mark.parametrize("read", ["load", "get"])
+@pytest.mark.parametrize("default", [object(), ..., Purse(0)], ids=["object", "ellipsis", "no eq"])
+async def test_only_one_value_from_a_shared_default_is_saved(room: lastgood.Space, read: str, default: Any) -> None:
+    other = await room.store.space(room.name)
+    for handle in (room, other):
+        await (handle.load(default=default) if read == "load" else room.store.get(room.name, default=default))
+    await room.save(["ann"], base=default)
+    for handle in (room, other):
+        with pytest.raises(lastgood.Conflict):
+            await handle.save(["bob"], base=default)
+
+
+async def test_uncopied_default_of_one_load_stays_current(room: lastgood.Space) -> None:
+    purse = await room.load(Purse, default=Purse(0))
+    for purse.coins in range(3):
+        await room.save(dataclasses.asdict(purse), base=purse)
+    assert await room.load() == {"coins": 2}
+
+
 # ---------------------------------------------------------------- Restored disks
 
 
