@@ -77,10 +77,14 @@ func open(state string) (*lastgood.Room, *store) {
 	return room, stored
 }
 
-func load[State any](room *lastgood.Room) *State {
-	state := new(State)
+func fill(room *lastgood.Room, state any) {
 	_, err := room.Load(ctx, state)
 	must(err)
+}
+
+func load[State any](room *lastgood.Room) *State {
+	state := new(State)
+	fill(room, state)
 	return state
 }
 
@@ -193,6 +197,32 @@ var scenarios = map[string]func(){
 		_, err := room.Load(ctx, plain)
 		expect("the acceptance of a wrong type", err == nil, false)
 		expectMissingBase(room.Save(ctx, plain))
+	},
+	"reload-of-an-initialized-map": func() {
+		room, stored := open(`{"Bag":{"sword":1}}`)
+		player, whole := struct{ Bag map[string]int }{map[string]int{}}, map[string]any{}
+		fill(room, &player)
+		fill(room, &whole)
+		stored.add(`{}`, "other")
+		player.Bag["hat"]++
+		expect("the error", room.Save(ctx, &player), lastgood.ErrConflict)
+		whole["hat"] = 1
+		expect("the error", room.SaveFrom(ctx, whole, &whole), lastgood.ErrConflict)
+		fill(room, &player)
+		fill(room, &whole)
+		player.Bag["hat"]++
+		expect("the states", fmt.Sprint(player, whole), "{map[hat:1]} map[]")
+	},
+	"defaults-after-a-load": func() {
+		room, stored := open(gold(1))
+		state := load[game](room)
+		for range 2 {
+			*state = game{Name: "default"}
+			fill(room, state)
+			must(room.Save(ctx, state))
+			expect("the state", stored.state(), `{"Gold":1,"Name":"default"}`)
+			stored.add(gold(1), "other")
+		}
 	},
 	"single-decoding": func() {
 		const text = `{"Orders":["a"],"new":1}`

@@ -204,6 +204,61 @@ func main() {
 			return nil
 		}))
 		printGold()
+	case "listed-with-undeclared-field":
+		must(0, client.Put(ctx, name, map[string]any{"gold": 10, "email": "ann@example.org"}))
+		must(0, client.States(ctx, name, "", func(row lastgood.Listed) error {
+			var listed state
+			must(0, row.Decode(&listed))
+			report("ok", row.Room.Save(ctx, listed))
+			report("ok", row.Room.Save(ctx, map[string]any{"gold": 11}))
+			return nil
+		}))
+		var whole map[string]any
+		must(client.Get(ctx, name, &whole))
+		fmt.Println(whole)
+	case "overlay":
+		must(0, client.Put(ctx, name+"-override", map[string]any{"gems": 1}))
+		for _, override := range []string{"-override", "-missing"} {
+			var settings struct{ Gold, Gems int }
+			must(client.Get(ctx, name, &settings))
+			must(client.Get(ctx, name+override, &settings))
+			fmt.Println(settings)
+		}
+	case "constant":
+		initial := &state{1}
+		for round := range 4 {
+			if round == 3 {
+				initial.Gold++ // it is now the state of the deleted room
+			}
+			must(client.Delete(ctx, name))
+			room := must(client.Room(ctx, name))
+			must(room.Load(ctx, &state{}))
+			report("ok", room.Save(ctx, initial))
+		}
+	case "reducer":
+		room := must(client.Room(ctx, name))
+		var game state
+		must(room.Load(ctx, &game))
+		next := state{game.Gold + 1}
+		must(0, room.SaveFrom(ctx, &next, &game))
+		game = next
+		err := room.SaveFrom(ctx, state{game.Gold + 1}, &game)
+		fmt.Println(describe("ok", err), strings.Contains(err.Error(), "state = next; Save(ctx, &state)"))
+		must(room.Load(ctx, &game))
+		for range 2 {
+			game = state{game.Gold + 1}
+			report("ok", room.Save(ctx, &game))
+		}
+	case "unseen-rollback":
+		room := must(client.Room(ctx, name))
+		_ = must(client.Room(ctx, name)).Guard(ctx, "v2", 10*time.Minute, func() error {
+			return errors.Join(client.Put(ctx, name, state{-1}), errors.New("failed"))
+		})
+		must(0, room.Change(ctx, &state{}, func() error { return nil }))
+		err := room.Put(ctx, state{30})
+		fmt.Println(describe("ok", err), strings.Contains(err.Error(), "call Load on this handle"))
+		must(room.Load(ctx, &state{}))
+		report("ok", room.Put(ctx, state{30}))
 	case "initialized-interface":
 		must(0, client.Put(ctx, name, map[string]any{"Wait": 5, "gems": 7}))
 		room := must(client.Room(ctx, name))

@@ -11,6 +11,7 @@ function describe(error) {
   return error instanceof UpdateRolledBack ? 'failed guard' : error.code ?? error.name;
 }
 const report = async (step) => console.log(String(await step().catch(describe) ?? 'ok'));
+const reportAdvice = (save, advice) => report(() => save.catch((error) => `${describe(error)} ${error.message.includes(advice)}`));
 const earn = (state) => { state.gold += 1; };
 const printGold = () => report(async () => (await client.get(name))?.gold ?? 'missing');
 
@@ -143,6 +144,68 @@ const scenarios = {
     await report(() => row.room.save({ gold: row.state.gold + 1 }));
     await report(() => row.room.save({ gold: row.state.gold + 2 }));
     await printGold();
+  },
+
+  async 'listed-through-another-handle'() {
+    const { value: row } = await client.states(name).next();
+    const room = await client.room(name);
+    await reportAdvice(room.save(row.state), 'row.room');
+    await reportAdvice(room.save({ gold: 11 }, { base: row.state }), 'row.room');
+    await report(() => row.room.save({ gold: 11 }, { base: row.state }));
+  },
+
+  async constant() {
+    const initial = { gold: 1 };
+    for (let round = 0; round < 4; round++) {
+      if (round === 3) earn(initial); // it is now the state of the deleted room
+      await client.delete(name);
+      const room = await client.room(name);
+      await room.load();
+      await report(() => room.save(initial));
+    }
+  },
+
+  async 'old-state-in-an-empty-room'() {
+    const game = await client.get(name);
+    await client.delete(name);
+    const room = await client.room(name);
+    for (let round = 0; round < 3; round++) await reportAdvice(room.save(game, { base: await room.load() }), 'save a copy');
+    await report(() => room.save({ ...game }));
+  },
+
+  async 'race-for-an-empty-room'() {
+    class Game { gold = 0; }
+    const room = await client.room(`${name}-new`);
+    const [ann, bob, cy, nothing] = [await room.load(new Game()), await room.load(new Game()), await room.load() ?? { gold: 0 }, await room.load()];
+    await report(() => room.save(ann));
+    await report(() => room.save(bob, { base: bob }));
+    await room.load();
+    await report(() => room.save(cy));
+    await report(() => room.save({ gold: 1 }, { base: nothing }));
+    await report(() => room.save({ ...ann }));
+  },
+
+  async 'undefined-base'() {
+    const room = await client.room(name);
+    await reportAdvice(room.save({ gold: 11 }, { base: undefined }), '{ base: state }');
+    await reportAdvice(room.save({ ...await room.load() }, { base: undefined }), '{ base: state }');
+  },
+
+  async 'unseen-rollback'() {
+    const room = await client.room(name);
+    await (await client.room(name)).guard('v2', 600, () => client.put(name, { gold: -1 }).then(() => Promise.reject())).catch(() => {});
+    await room.change(earn);
+    await reportAdvice(room.put({ gold: 30 }), 'call load() on this handle');
+    await room.load();
+    await report(() => room.put({ gold: 30 }));
+  },
+
+  async 'number-after-a-rollback'() {
+    await client.put(name, 1);
+    const room = await client.room(name);
+    await (await client.room(name)).guard('v2', 600, () => client.put(name, -1).then(() => Promise.reject())).catch(() => {});
+    await reportAdvice(room.save(2, { base: await client.get(name) }), 'call load() on this handle');
+    await report(async () => room.save(2, { base: await room.load() }));
   },
 
   async primitives() {

@@ -332,8 +332,23 @@ func savesOfOtherTypes() {
 	expectSaves(`{"gems":2}`, "", saveJSON(`[1]`))
 }
 
+// Without the loaded strings, an item that was modified and moved to the other end looks like a capped slice that advances.
+func savesWithoutLoadedStrings() {
+	const board = `[{"Name":"ann","X":30,"z":1},{"Name":"bob","X":20,"z":2},{"Name":"cy","X":10,"z":3}]`
+	for _, move := range []func([]unit) []unit{
+		func(s []unit) []unit { s[2].X += 50; return []unit{s[2], s[0], s[1]} },
+		func(s []unit) []unit { s[0].X = 1; return append(s[1:], s[0]) },
+	} {
+		expectSavesAfter(byGet, board, "", func(s *[]unit) any { *s = move(*s); return s })
+		expectSaves(board, "", func(s *[]unit) any { return [3]unit(move(*s)) })
+	}
+	expectSavesAfter(byGet, `[{"id":1,"n":1,"x":1},{"id":2,"n":2,"x":2}]`, `[{"id":2,"n":2,"x":2},{"id":3,"n":1}]`,
+		func(s *[]item) any { *s = append((*s)[1:], item{ID: 3, N: 1}); return s })
+}
+
 func main() {
 	saves()
+	savesWithoutLoadedStrings()
 	savesOfOtherTypes()
 	examples()
 	replacedValues()

@@ -869,10 +869,42 @@ def test_go_get_reports_a_rounded_number(scenario_command, rooms):
         ("put", ["ok", "rolled back", "ok", "ok", "precondition_required true", "40"]),
         ("missing-room", ["ok", "conflict"]),
         ("listed", ["ok", "missing base", "11"]),
+        ("constant", ["ok", "ok", "ok", "rolled back"]),
+        ("unseen-rollback", ["rolled back true", "ok"]),
     ],
 )
 def test_state_is_saved_only_at_the_version_of_its_base(scenario_command, scenario, lines):
     assert run_scenario(scenario_command(scenario)) == (lines, 0)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("scenario_command", "scenario", "lines"),
+    [
+        (GO, "reducer", ["conflict true", "ok", "ok"]),
+        (JAVASCRIPT, "race-for-an-empty-room", ["ok", "conflict", "conflict", "conflict", "missing base"]),
+        (JAVASCRIPT, "listed-through-another-handle", ["missing base true", "missing base true", "ok"]),
+        (JAVASCRIPT, "old-state-in-an-empty-room", ["rolled back false"] * 2 + ["missing base true", "ok"]),
+        (JAVASCRIPT, "undefined-base", ["conflict true", "missing base true"]),
+        (JAVASCRIPT, "number-after-a-rollback", ["rolled back true", "ok"]),
+    ],
+    indirect=["scenario_command"],
+    ids=lambda value: client_id(value) if isinstance(value, Path) else None,
+)
+def test_refusal_gives_advice_that_works(scenario_command, scenario, lines):
+    assert run_scenario(scenario_command(scenario)) == (lines, 0)
+
+
+@pytest.mark.slow
+@scenarios_of(GO)
+def test_go_value_without_a_base_inherits_no_fields_of_a_listed_state(scenario_command):
+    assert run_scenario(scenario_command("listed-with-undeclared-field")) == (["missing base", "ok", "map[gold:11]"], 0)
+
+
+@pytest.mark.slow
+@scenarios_of(GO)
+def test_go_get_keeps_what_another_room_has_filled_in(scenario_command):
+    assert run_scenario(scenario_command("overlay")) == (["{10 1}", "{10 0}"], 0)
 
 
 @pytest.mark.slow
@@ -928,6 +960,8 @@ def test_go_keeps_the_undeclared_fields_of_a_state_with_an_initialized_interface
         "reused-addresses",
         "kinds-of-variables",
         "reload",
+        "reload-of-an-initialized-map",
+        "defaults-after-a-load",
         "single-decoding",
         "pointers-after-other-loads",
         "cost-of-top-level-field",
