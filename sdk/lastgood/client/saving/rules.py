@@ -13,12 +13,14 @@ from dataclasses import dataclass
 from typing import Any, Final, NoReturn, Protocol
 from weakref import WeakValueDictionary
 
+import msgspec
+
 from lastgood.client.saving.bases import Base, Claim, LoadCounter, Refusals, SpaceKey
 from lastgood.client.saving.known_states import has_identity, known_states
 from lastgood.client.saving.loaded_states import NO_DEFAULT, StateHandle, StateTracker, last_saved_lvc
 from lastgood.encoding.classes.mirrors import has_fields
 from lastgood.encoding.codecs.anything import pack_anything
-from lastgood.encoding.frame import Unsavable
+from lastgood.encoding.codecs.structs import Codec
 from lastgood.encoding.preserving.dumps import check_dump_keys
 from lastgood.errors import Conflict, MissingBase, Refused
 
@@ -51,7 +53,7 @@ class SaveRules:
         if self.last_save is not None and self.last_save.lvc != lvc:
             self.last_save = Base(self._key)
 
-    def claim(self, space: StateHandle, saver: _Saver, value: Any, named_base: Any) -> Claim:
+    def claim(self, space: StateHandle, saver: _Saver, value: Any, named_base: Any, codec: Codec[Any] | None) -> Claim:
         """Returns what `value` may replace, and records its base. Raises MissingBase or Unsavable, without any effect.
 
         `named_base` is the argument `base`, or NO_DEFAULT.
@@ -62,7 +64,7 @@ class SaveRules:
         if named_base is NO_DEFAULT and last_save is not None and (recorded is None or recorded.writer is last_save):
             claim = self._claim_last_save(last_save, recorded, is_empty=is_empty)
         else:
-            claim = self._claim_base(value, recorded, named_base, is_empty=is_empty)
+            claim = self._claim_base(value, recorded, named_base, codec, is_empty=is_empty)
             claim.successor_uid = space.uid if is_empty and not self._has_loaded else 0
             self.last_save = claim.base.writer = None
         claim.epoch = saver.memory.epoch if claim.lvc is None else max(claim.base.epoch, space._resynced_epoch)
@@ -79,7 +81,9 @@ class SaveRules:
         saved.writer = last_save
         return _HandleClaim(last_save, saved, (saved, last_save), 0, keeps_migration_count=False)
 
-    def _claim_base(self, value: Any, recorded: Base | None, named_base: Any, *, is_empty: bool) -> _HandleClaim:
+    def _claim_base(
+        self, value: Any, recorded: Base | None, named_base: Any, codec: Codec[Any] | None, *, is_empty: bool
+    ) -> _HandleClaim:
         is_named = named_base is not NO_DEFAULT
         base = known_states.find(named_base, self._key) if is_named else recorded
         if base is None:
@@ -95,7 +99,7 @@ class SaveRules:
         saved = base.derive(named_base if is_conversion and base.original is None else base.original)
         if recorded is not None and recorded.parent is base:  # the program retries the same call
             saved.uncertain_tx_ids = recorded.uncertain_tx_ids
-        is_superseded = _supersedes(value, named_base) if type(value) is type(named_base) else base.is_shared
+        is_superseded = _supersedes(value, named_base, codec) if type(value) is type(named_base) else base.is_shared
         return _HandleClaim(base, saved, (saved,) if is_superseded else (base, saved), 0)
 
     def _refuse_without_base(self, *, is_named: bool) -> NoReturn:
@@ -140,14 +144,21 @@ class _HandleClaim(Claim):
         return refusals.count
 
 
-def _supersedes(value: Any, base: Any) -> bool:
+def _supersedes(value: Any, base: Any, codec: Codec[Any] | None) -> bool:
     """Returns whether `base` lacks the changes in `value`, so that a later value from it would erase them."""
     if type(value).__eq__ is not object.__eq__:  # type: ignore[comparison-overlap]
         with suppress(Exception):  # arrays compare by element
-            return bool(value != base)
-    with suppress(Unsavable):
-        return bytes(pack_anything(value)) != bytes(pack_anything(base))
+            if value != base:
+                return True
+    # Equality may ignore a stored field, so the encodings decide, apart from the order of sets and dicts.
+    pack = pack_anything if codec is None else codec.pack
+    with suppress(Exception):  # the save itself reports a value that cannot be encoded
+        return bytes(pack(value)) != bytes(pack(base)) and bool(_sorted_fields(value) != _sorted_fields(base))
     return True
+
+
+def _sorted_fields(state: Any) -> Any:
+    return msgspec.to_builtins(state, order="deterministic", enc_hook=vars)
 
 
 def record_returned(state: object, base: Base, size_bytes: int, default: object = NO_DEFAULT) -> None:

@@ -180,6 +180,34 @@ async def test_old_base_stays_current_only_if_it_equals_the_value(room: lastgood
     await room.save(make(2), base=successor)
 
 
+@dataclasses.dataclass(frozen=True)
+class Account:
+    id: int
+    coins: int = dataclasses.field(compare=False)
+
+
+@pytest.mark.parametrize("make", [partial(Account, 1), lambda coins: [Account(1, coins)]], ids=["state", "member"])
+async def test_field_that_equality_ignores_outdates_the_base(room: lastgood.Space, make: Any) -> None:
+    await room.save(base := make(0))
+    await room.save(make(0), base=base)
+    await room.save(make(5), base=base)
+    with pytest.raises(lastgood.Conflict):
+        await room.save(make(7), base=base)
+
+
+@dataclasses.dataclass
+class Party:
+    members: set[int]
+    scores: dict[str, int]
+
+
+@pytest.mark.parametrize("cls", [dict, Party])
+async def test_equal_copy_in_another_order_keeps_its_base_current(room: lastgood.Space, cls: Any) -> None:
+    await room.save(base := cls(members={0, 8}, scores={"ann": 1, "bob": 2}))
+    await room.save(cls(members={8, 0}, scores={"bob": 2, "ann": 1}), base=base)
+    assert (await room.save(base)).lvc == 3
+
+
 async def test_base_of_another_class_stays_current(room: lastgood.Space) -> None:
     guild = await room.load(Guild, default=Guild(0))
     for guild.coins in range(3):
