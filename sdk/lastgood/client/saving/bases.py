@@ -3,6 +3,7 @@
 import re
 from dataclasses import dataclass
 from typing import Any, Final
+from weakref import ref
 
 from lastgood.client.saving.loaded_states import NO_DEFAULT
 from lastgood.encoding.preserving.unseen import Unseen
@@ -32,7 +33,7 @@ class Refusals:
     count: int = 1
 
 
-@dataclass(eq=False, slots=True)
+@dataclass(eq=False, slots=True, weakref_slot=True)
 class Base:
     """The version on which one object is based. Each successful save of the object advances it."""
 
@@ -44,7 +45,7 @@ class Base:
     unseen: Unseen | None = None  # what that version stores, but the object lacks
     original: Any = None  # the object whose members `unseen` references, unless this object shares those members
     uncertain_tx_ids: tuple[str, ...] = ()  # the saves that may have been committed without advancing `lvc`
-    parent: Base | None = None  # the base that was named for the object, until the object is saved
+    parent: ref[Base] | None = None  # the base that was named for the object, until the object is saved
     writer: Base | None = None  # the last save of the handle that has saved the object without any base
     refusals: Refusals | None = None
     is_shared: bool = False  # the object is a default that other callers may have received too, such as a sentinel
@@ -53,7 +54,7 @@ class Base:
         """Returns the base of a value that is derived from this one's object."""
         return Base(
             self.space, self.uid, self.epoch, self.lvc, self.unexamined_type, self.unseen, original,
-            self.uncertain_tx_ids, self,
+            self.uncertain_tx_ids, ref(self),
         )  # fmt: skip
 
     def advance(self, uid: int, epoch: int, lvc: int) -> None:

@@ -11,7 +11,7 @@ from contextlib import suppress
 from copy import deepcopy
 from dataclasses import dataclass
 from typing import Any, Final, NoReturn, Protocol
-from weakref import WeakValueDictionary
+from weakref import WeakValueDictionary, ref
 
 import msgspec
 
@@ -72,6 +72,7 @@ class SaveRules:
             claim.load_count = refusals.loads.count
         if claim.saved is not recorded:
             known_states.add(value, claim.saved, saver.size_bytes)
+            claim.replaced = None if recorded is None else (value, recorded, saver.size_bytes)
         return claim
 
     def _claim_last_save(self, last_save: Base, recorded: Base | None, *, is_empty: bool) -> _HandleClaim:
@@ -97,7 +98,7 @@ class SaveRules:
         check_dump_keys(self._key[1], value, named_base)
         is_conversion = base.unseen is not None and type(value) is not base.unseen.state_class
         saved = base.derive(named_base if is_conversion and base.original is None else base.original)
-        if recorded is not None and recorded.parent is base:  # the program retries the same call
+        if recorded is not None and recorded.parent == ref(base):  # the program retries the same call
             saved.uncertain_tx_ids = recorded.uncertain_tx_ids
         is_superseded = _supersedes(value, named_base, codec) if type(value) is type(named_base) else base.is_shared
         return _HandleClaim(base, saved, (saved,) if is_superseded else (base, saved), 0)
@@ -119,9 +120,12 @@ class _HandleClaim(Claim):
     """The claim of a save by the program, which is told what to do after a refusal."""
 
     load_count: int = 0  # that of the object's `Refusals` at the call
+    replaced: tuple[Any, Base, int] | None = None  # the value, its base before the call, and its size
 
     def explain_refusal(self, refusal: Refused) -> None:
         base = self.base
+        if self.replaced is not None and known_states.find(self.replaced[0], base.space) is self.saved:
+            known_states.add(*self.replaced)  # the value may be current although the named base is not
         if self._count_refusal(self.advanced[0]) >= REFUSALS_MAX:
             raise MissingBase(
                 f"space {base.space[1]}: this state is outdated, and loading does not change that; nothing was saved. "

@@ -159,8 +159,6 @@ class Program:
         handle.has_loaded, base.written_by = True, None
         stays_current = type(value) is not type(base.value) or value == base.value
         expected = self.model.outcomes(handle, base.version)
-        if known is not None and known is not base:
-            known.version, known.written_by = base.version, None
         counted = base if stays_current else known
         if await self.attempt(handle, expected, counted, lambda: handle.room.save(value, **options), value):
             if known is not None:

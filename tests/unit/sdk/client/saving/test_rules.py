@@ -4,6 +4,7 @@ import asyncio
 import copy
 import dataclasses
 import enum
+import gc
 import threading
 from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -17,6 +18,7 @@ import numpy
 import pytest
 
 import lastgood
+from lastgood.client.saving.bases import Base
 from lastgood.encoding.layout.placing import STATE_HEADER
 from tests.unit.sdk.conftest import PATIENT
 from tests.unit.sdk.fake_cluster import FakeCluster
@@ -438,6 +440,29 @@ async def test_refused_save_outdates_nothing(room: lastgood.Space, cluster: Any)
         await in_another_task(lambda: room.save(other))
     await room.save(state)
     assert await room.load() == {"coins": 0}
+
+
+async def test_refused_base_does_not_outdate_a_current_object(room: lastgood.Space) -> None:
+    await room.save(game := {"coins": 0})
+    fresh = await room.load()
+    game["coins"] = 1
+    await room.save(game, base=fresh)
+    game["coins"] = 2
+    with pytest.raises(lastgood.Conflict):
+        await room.save(game, base=fresh)
+    await room.save(game)
+    assert await room.load() == {"coins": 2}
+
+
+async def test_chain_of_refused_copies_does_not_keep_their_bases(room: lastgood.Space) -> None:
+    state = await room.load(default=Guild(0))
+    await room.put(Guild(-1))
+    for coins in range(1, 100):
+        base, state = state, Guild(coins)
+        with pytest.raises(lastgood.Conflict):
+            await room.save(state, base=base)
+    gc.collect()
+    assert sum(type(held) is Base and held.space == room._key for held in gc.get_objects()) < 10
 
 
 async def test_new_object_does_not_inherit_the_base_of_a_freed_one(room: lastgood.Space) -> None:
