@@ -111,7 +111,8 @@ class SaveRules:
         )
         raise MissingBase(
             f"space {self._key[1]}: {problem}; nothing was saved. Write save(value, base=state) with the loaded "
-            "state from which the value was derived, or put(value) to overwrite whatever is stored"
+            "state from which the value was derived, and then state = value, because the saved value is the next base. "
+            "Or write put(value) to overwrite whatever is stored"
         )
 
 

@@ -86,6 +86,17 @@ def helper_thread_saves_a_copy(room: lastgood.sync.Space) -> None:
     room.save(with_order(state, "bob"))
 
 
+def requests_that_load_only_after_a_conflict(room: lastgood.sync.Space) -> None:
+    """Makes the same calls as an autosave that forgets its next base, which therefore cannot get MissingBase."""
+    state = room.load()
+    for name in ("ann", "bob", "eve", "joe", "kim"):
+        try:
+            room.save({"orders": [*state["orders"], name]}, base=state)
+        except lastgood.Conflict:
+            state = room.load()
+            room.save({"orders": [*state["orders"], name]}, base=state)
+
+
 def copy_without_a_base(room: lastgood.sync.Space) -> None:
     room.save(dict(with_order(room.load(), "ann")))
 
@@ -121,6 +132,7 @@ THREAD_PROGRAMS = [
     (request_that_overlaps_another_thread, CONFLICT, ["ann"]),
     (copy_that_overlaps_another_thread, CONFLICT, ["ann"]),
     (helper_thread_saves_a_copy, SAVED, ["ann", "bob"]),
+    (requests_that_load_only_after_a_conflict, SAVED, ["ann", "bob", "eve", "joe", "kim"]),
     (copy_without_a_base, MISSING_BASE, []),
     (partial(refresh, names_its_base=True), SAVED, ["ann", "bob"]),
     (partial(refresh, names_its_base=False), CONFLICT, ["ann"]),

@@ -8,7 +8,7 @@ import gc
 import threading
 from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from decimal import Decimal
 from functools import partial
 from typing import Any
@@ -208,6 +208,21 @@ async def test_equal_copy_in_another_order_keeps_its_base_current(room: lastgood
     await room.save(base := cls(members={0, 8}, scores={"ann": 1, "bob": 2}))
     await room.save(cls(members={8, 0}, scores={"bob": 2, "ann": 1}), base=base)
     assert (await room.save(base)).lvc == 3
+
+
+@pytest.mark.parametrize("fate", ["answered", "applied", "lost"])
+async def test_autosave_that_follows_the_advice_of_missing_base_loses_nothing(room: lastgood.Space, fate: str) -> None:
+    await room.save(Guild(0))
+    state = await room.load()
+    guild = Guild(**state)
+    with pytest.raises(lastgood.MissingBase, match="the saved value is the next base"):
+        room.save(dataclasses.asdict(guild))
+    room._state_saver.memory._space = Doubtful(room, tx=[fate])
+    for guild.coins in range(1, 5):
+        base, state = state, dataclasses.asdict(guild)
+        with suppress(lastgood.UnknownOutcome):
+            await room.save(state, base=base)
+    assert await room.load(Guild) == Guild(4)
 
 
 async def test_base_of_another_class_stays_current(room: lastgood.Space) -> None:
