@@ -60,13 +60,17 @@ class SaveRules:
         """
         is_empty = saver.is_empty  # a save in another thread advances its bases first, so this is read first
         recorded = known_states.find(value, self._key)
-        last_save = self.last_save
-        if named_base is NO_DEFAULT and last_save is not None and (recorded is None or recorded.writer is last_save):
+        last_save = self.last_save if named_base is NO_DEFAULT else None
+        is_from_deleted_space = recorded is not None and 0 < recorded.uid < space.uid
+        if last_save is not None and (recorded is None or recorded.writer is last_save) and not is_from_deleted_space:
             claim = self._claim_last_save(last_save, recorded, is_empty=is_empty)
         else:
             claim = self._claim_base(value, recorded, named_base, codec, is_empty=is_empty)
             claim.successor_uid = space.uid if is_empty and not self._has_loaded else 0
-            self.last_save = claim.base.writer = None
+            if last_save is not None and claim.fills_successor:  # like any other value that fills a space
+                claim.base.writer, claim.advanced = last_save, (claim.base, last_save)
+            else:
+                self.last_save = claim.base.writer = None
         claim.epoch = saver.memory.epoch if claim.lvc is None else max(claim.base.epoch, space._resynced_epoch)
         if (refusals := claim.advanced[0].refusals) is not None:
             claim.load_count = refusals.loads.count
@@ -130,7 +134,8 @@ class _HandleClaim(Claim):
         if self._count_refusal(self.advanced[0]) >= REFUSALS_MAX:
             raise MissingBase(
                 f"space {base.space[1]}: this state is outdated, and loading does not change that; nothing was saved. "
-                "Save the state that load() returns. If you refresh an object in place, write save(state, base=fresh)"
+                "Save the state that load() returns, or load(default=initial_state) if the space may be empty. "
+                "If you refresh an object in place, write save(state, base=fresh)"
             ) from refusal
         if not isinstance(refusal, Conflict):
             return

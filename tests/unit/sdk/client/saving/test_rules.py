@@ -310,6 +310,27 @@ async def test_state_of_a_deleted_space_fills_only_an_untouched_successor(
     assert (await room.store.get(room.name) == state) == (obstacle is None)
 
 
+async def test_handle_that_fills_a_successor_with_a_constant_may_replace_its_last_save(room: lastgood.Space) -> None:
+    start = {"turn": 0}
+    for _ in range(3):
+        await room.delete()
+        room = await room.store.space(room.name, create=True)
+        for state in (start, {"turn": 1}, start, {"turn": 2}):
+            await room.save(state)
+        assert await room.store.get(room.name) == {"turn": 2}
+
+
+async def test_advice_for_a_refused_constant_works_in_an_empty_space(room: lastgood.Space) -> None:
+    await room.save(start := {"turn": 0})
+    await room.rollback(lvc=0)
+    assert await room.load(default=None) is None
+    for error in (lastgood.StaleEpoch, lastgood.StaleEpoch, lastgood.MissingBase):
+        with pytest.raises(error, match=r"load\(default="):
+            await room.save(start)
+        await room.load(default=None)
+    await room.save(await room.load(default=start))
+
+
 # ---------------------------------------------------------------- Put
 
 
