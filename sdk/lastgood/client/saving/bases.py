@@ -30,6 +30,7 @@ class Refusals:
 
     loads: LoadCounter
     last_load_count: int
+    last_saved_lvc: int  # that of the program's last successful save of the space, as of the previous refusal
     count: int = 1
 
 

@@ -45,7 +45,10 @@ class SaveRules:
         self._has_loaded = False
         self.last_save: Base | None = Base(space._key)  # None once the handle has loaded, or has saved with a base
 
-    def record_load(self) -> None:
+    def record_load(self, *, may_refresh: bool = False) -> None:
+        """`may_refresh` is set for a `load` of the current state, which counts towards REFUSALS_MAX."""
+        if may_refresh and _load_counters and (loads := _load_counters.get(self._key)) is not None:
+            loads.count += 1
         self._has_loaded = True
         self.last_save = None
 
@@ -72,7 +75,7 @@ class SaveRules:
             else:
                 self.last_save = claim.base.writer = None
         claim.epoch = saver.memory.epoch if claim.lvc is None else max(claim.base.epoch, space._resynced_epoch)
-        if (refusals := claim.advanced[0].refusals) is not None:
+        if (refusals := claim.refused.refusals) is not None:
             claim.load_count = refusals.loads.count
         if claim.saved is not recorded:
             known_states.add(value, claim.saved, saver.size_bytes)
@@ -105,7 +108,10 @@ class SaveRules:
         if recorded is not None and recorded.parent == ref(base):  # the program retries the same call
             saved.uncertain_tx_ids = recorded.uncertain_tx_ids
         is_superseded = _supersedes(value, named_base, codec) if type(value) is type(named_base) else base.is_shared
-        return _HandleClaim(base, saved, (saved,) if is_superseded else (base, saved), 0)
+        if not is_superseded:
+            return _HandleClaim(base, saved, (base, saved), 0)
+        is_frozen = type(named_base).__hash__ not in (None, object.__hash__)
+        return _HandleClaim(base, saved, (saved,), 0, may_refresh_base=not is_frozen)
 
     def _refuse_without_base(self, *, is_named: bool) -> NoReturn:
         problem = (
@@ -126,31 +132,41 @@ class _HandleClaim(Claim):
 
     load_count: int = 0  # that of the object's `Refusals` at the call
     replaced: tuple[Any, Base, int] | None = None  # the value, its base before the call, and its size
+    may_refresh_base: bool = False  # the value supersedes a base that the program could refresh in place
+
+    @property
+    def refused(self) -> Base:
+        """The base of the object that a program keeps if it refreshes in place."""
+        return self.base if self.may_refresh_base else self.advanced[0]
 
     def explain_refusal(self, refusal: Refused) -> None:
         base = self.base
         if self.replaced is not None and known_states.find(self.replaced[0], base.space) is self.saved:
             known_states.add(*self.replaced)  # the value may be current although the named base is not
-        if self._count_refusal(self.advanced[0]) >= REFUSALS_MAX:
+        if self._count_refusal() >= REFUSALS_MAX:
             raise MissingBase(
                 f"space {base.space[1]}: this state is outdated, and loading does not change that; nothing was saved. "
                 "Save the state that load() returns, or load(default=initial_state) if the space may be empty. "
                 "If you refresh an object in place, write save(state, base=fresh)"
             ) from refusal
         if not isinstance(refusal, Conflict):
+            refusal.detail += " (an object that is refreshed in place needs base=fresh)"
             return
         if base.lvc is not None and last_saved_lvc(base.space, base.uid) > base.lvc:
             refusal.detail += "; this program's own save has outdated the state, and the saved value is the next base"
         refusal.detail += ". Save the result of a new load() or pass it as base=, or use change()"
 
-    def _count_refusal(self, refused: Base) -> int:
-        refusals = refused.refusals
-        if refusals is None:
+    def _count_refusal(self) -> int:
+        refused = self.refused
+        refusals, saved_lvc = refused.refusals, last_saved_lvc(refused.space, refused.uid)
+        # Requests that share an outdated base are refused in turn, but their retries succeed.
+        if refusals is None or (self.may_refresh_base and refusals.last_saved_lvc != saved_lvc):
             loads = _load_counters.setdefault(refused.space, LoadCounter())
-            refusals = refused.refusals = Refusals(loads, loads.count)
+            refusals = Refusals(loads, loads.count, saved_lvc)
         elif self.load_count > refusals.last_load_count:
             refusals.last_load_count = refusals.loads.count
             refusals.count += 1
+        refused.refusals = self.saved.refusals = refusals  # the program may continue with either object
         return refusals.count
 
 
@@ -175,8 +191,6 @@ def record_returned(state: object, base: Base, size_bytes: int, default: object 
     """Records a state that `load`, `get` or `change` is about to return."""
     if state is default:  # it was not copied
         base.is_shared = not has_fields(type(state)) or known_states.find(state, base.space) is not None
-    if _load_counters and (loads := _load_counters.get(base.space)) is not None:
-        loads.count += 1
     known_states.add(state, base, size_bytes)
 
 

@@ -159,8 +159,7 @@ class Program:
         handle.has_loaded, base.written_by = True, None
         stays_current = type(value) is not type(base.value) or value == base.value
         expected = self.model.outcomes(handle, base.version)
-        counted = base if stays_current else known
-        if await self.attempt(handle, expected, counted, lambda: handle.room.save(value, **options), value):
+        if await self.attempt(handle, expected, base, lambda: handle.room.save(value, **options), value):
             if known is not None:
                 self.objects.remove(known)
             self.objects.append(Known(value, self.model.version))

@@ -260,8 +260,10 @@ async def test_base_without_an_identity_is_compared_by_value(room: lastgood.Spac
     assert await room.load() == second
 
 
-@pytest.mark.parametrize("read", ["load", "new handle", "get"])
-@pytest.mark.parametrize("snapshot", [lambda game: game, copy.copy], ids=["object", "copy"])
+@pytest.mark.parametrize("read", ["load", "new handle"])
+@pytest.mark.parametrize(
+    "snapshot", [lambda game: game, copy.copy, lambda game: game | {"at": 1}], ids=["object", "copy", "changed copy"]
+)
 async def test_third_refusal_of_a_refreshed_object_says_what_to_write(
     room: lastgood.Space, read: str, snapshot: Any
 ) -> None:
@@ -271,7 +273,7 @@ async def test_third_refusal_of_a_refreshed_object_says_what_to_write(
         with pytest.raises(error, match="base=fresh" if error is lastgood.MissingBase else "base="):
             await room.save(snapshot(game), base=game)
         room = await room.store.space(room.name) if read == "new handle" else room
-        game.update(fresh := await (room.store.get(room.name) if read == "get" else room.load()))
+        game.update(fresh := await room.load())
     await room.save(game, base=fresh)
     game["coins"] += 1
     await room.save(game)
@@ -279,16 +281,37 @@ async def test_third_refusal_of_a_refreshed_object_says_what_to_write(
         await room.save(fresh)
 
 
-async def test_refusals_without_a_load_or_of_new_values_stay_conflicts(room: lastgood.Space) -> None:
+async def test_refusals_without_a_load_stay_conflicts(room: lastgood.Space) -> None:
     game = await room.load(default={"coins": 0})
     await room.put({"coins": 1})
     for _ in range(4):
         with pytest.raises(lastgood.Conflict):
             await room.save(game)
-    for _ in range(4):
-        await room.load()
+        await room.store.get(room.name)
+        await room.change(lambda _: None)
+
+
+@pytest.mark.parametrize("is_frozen", [False, True], ids=["they retry", "it is frozen"])
+async def test_refusals_of_requests_that_share_a_base_stay_conflicts(room: lastgood.Space, is_frozen: bool) -> None:
+    make = partial(Account, 1) if is_frozen else Guild
+    await room.save(shared := make(0))
+    await room.save(make(1), base=shared)
+    for coins in range(2, 7):
         with pytest.raises(lastgood.Conflict):
-            await room.save(game | {"coins": 2}, base=game)
+            await room.save(make(coins), base=shared)
+        fresh = await room.load(type(shared))
+        if not is_frozen:
+            await room.save(make(coins), base=fresh)
+
+
+async def test_third_refusal_in_a_chain_of_copies_says_what_to_write(room: lastgood.Space) -> None:
+    await room.save(state := {"coins": 0})
+    await room.rollback(lvc=0)
+    for error in (lastgood.StaleEpoch, lastgood.StaleEpoch, lastgood.MissingBase):
+        base, state = state, {"coins": state["coins"] + 1}
+        with pytest.raises(error, match="base="):
+            await room.save(state, base=base)
+        await room.load(default=None)
 
 
 @pytest.mark.parametrize("obstacle", [None, "state", "load", "rollback"])
