@@ -110,7 +110,7 @@ class SaveRules:
         is_superseded = _supersedes(value, named_base, codec) if type(value) is type(named_base) else base.is_shared
         if not is_superseded:
             return _HandleClaim(base, saved, (base, saved), 0)
-        is_frozen = type(named_base).__hash__ not in (None, object.__hash__)
+        is_frozen = type(named_base).__hash__ not in (None, object.__hash__)  # type: ignore[comparison-overlap]
         return _HandleClaim(base, saved, (saved,), 0, may_refresh_base=not is_frozen)
 
     def _refuse_without_base(self, *, is_named: bool) -> NoReturn:
