@@ -145,7 +145,7 @@ def dead_guard(cluster: LocalCluster, room: str, *prefix: str) -> None:
 
 
 def test_load_after_a_holder_is_killed_returns_the_good_state(whole: LocalCluster, room: lastgood.sync.Space) -> None:
-    room.save(GOOD)
+    room.put(GOOD)
     dead_guard(whole, room.name)
     assert room.load() == GOOD, "a handle that was there before"
     dead_guard(whole, room.name)
@@ -159,7 +159,7 @@ async def test_load_after_a_prefix_guard_holder_is_killed_returns_the_good_state
     async with lastgood.connect(whole.endpoints, timeout_s=60, unreachable_s=60) as store:
         names = [f"player-{number}" for number in range(1_030)]
         players = await asyncio.gather(*(store.space(name, create=True) for name in names))
-        await players[7].save(GOOD)
+        await players[7].put(GOOD)
         await asyncio.to_thread(dead_guard, whole, "player-7", "player-")
         assert await players[7].load() == GOOD, "a handle that was there before"
         await asyncio.to_thread(dead_guard, whole, "player-7", "player-")
@@ -172,7 +172,7 @@ def test_surviving_child_process_does_not_keep_a_guard_alive(
     whole: LocalCluster, room: lastgood.sync.Space, kind: str, tmp_path: Path
 ) -> None:
     """A guard belongs to the process that opened it, regardless of what its children inherit."""
-    room.save(GOOD)
+    room.put(GOOD)
     (tmp_path / "server.py").write_text(LEAVES_A_WORKER)
     command = [sys.executable, str(tmp_path / "server.py"), ",".join(whole.endpoints), room.name, kind]
     server = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
@@ -198,7 +198,7 @@ with lastgood.sync.connect(sys.argv[1], timing=lastgood.Timing(connect_s=30, hea
 
 def test_rollback_reports_active_writers(whole: LocalCluster, room: lastgood.sync.Space) -> None:
     """Writers on every node are reported, but only while they are connected."""
-    room.save(GOOD)
+    room.put(GOOD)
     api = Client({node.id: node.http for node in whole.nodes})
     place = f"/v1/spaces/{room.name}"
 
@@ -227,7 +227,7 @@ async def test_busy_process_keeps_its_guard(whole: LocalCluster) -> None:
     async with lastgood.connect(whole.endpoints, timeout_s=60, unreachable_s=60) as store:
         room = await store.space("busy", create=True)
         async with room.guard("v2", deadline_s=LONG_S, holder_s=0.5) as update:
-            await room.save(GOOD)
+            await room.put(GOOD)
             time.sleep(2)  # loads a plugin
         assert update.state == "confirmed" and await room.load() == GOOD
 
