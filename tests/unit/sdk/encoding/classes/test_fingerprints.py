@@ -8,7 +8,7 @@ import pytest
 
 from lastgood import Incompatible, Memento, StructCodec
 from lastgood.encoding.frame import Kind
-from tests.unit.sdk.encoding.classes.stored_types import STATES, NewEmoji, OldEmoji
+from tests.unit.sdk.memento.stored_types import STATES, NewEmoji, OldEmoji
 
 GOLDEN = Path(__file__).parents[4] / "golden/sdk/typed-states.jsonl"
 SAVED = [json.loads(line) for line in GOLDEN.read_text().splitlines()]

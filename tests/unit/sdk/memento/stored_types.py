@@ -1,4 +1,7 @@
-"""A state of every kind of declared type. Release 0.12.0 saved them with each Python from 3.11 on."""
+"""A state of every kind of declared type. Release 0.12.0 saved them with each Python from 3.11 on.
+
+Some of their fingerprints contain the name of this module, so it cannot be moved.
+"""
 
 # ruff: noqa: UP006, UP007, UP035, UP037, UP045, UP046 - the older spellings are under test
 
