@@ -2,6 +2,7 @@
 
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import msgspec
 import pytest
@@ -10,6 +11,7 @@ from msgspec import UNSET
 import lastgood
 from lastgood.api import requests
 from lastgood.api.answers import ListedState, StatePage
+from lastgood.api.moments import AtLabel
 from lastgood.api.operation import SpacePrefix
 from lastgood.client.listings import StateListing
 from lastgood.conventions.shortened_names import PREFIX_REQUESTS, ShortenedNameCheck
@@ -48,7 +50,8 @@ async def test_past_listing_fails_at_its_end_only_if_history_was_unreachable(cod
 
     store = store_with_two_pages(7)
     store.door = SimpleNamespace(ask=ask)
-    listing = StateListing(store, requests.ListStates(), must_be_complete=True)
+    store._to_moment = AsyncMock(return_value=AtLabel("good"))
+    listing = StateListing(store, requests.ListStates(), at="good", must_be_complete=True)
     assert (await anext(listing)).space == "a"
     with pytest.raises(StopAsyncIteration if is_complete else lastgood.Unavailable):
         await anext(listing)

@@ -49,7 +49,7 @@ async def test_restore_after_rollback_uses_current_content(room: lastgood.Space)
     await room.rollback("good")
     assert (await caretaker.restore()) == good and scores.by_name == {"ann": 1}
     assert await room.load() == {"ann": 1}
-    await room.save(Scores(ann=5).save())
+    await room.put(Scores(ann=5).save())
     assert (await caretaker.restore()).label == "" and scores.by_name == {"ann": 5}
     await caretaker.keep("six")
     assert (await caretaker.restore()).label == "six"
