@@ -143,4 +143,5 @@ def test_member_that_missed_the_replacement_accepts_the_new_machine(tmp_path: Pa
         cluster.stop(["n1"])  # a quorum now needs both the new n2 and n4
         cluster.start(["n2", "n4"])
         until(lambda: "has been replaced" in log_of(cluster, "n2"))
+        cluster.wait_ready(timeout_s=60, node_ids=["n4"])
         assert patiently(at(cluster, "n4"), "PUT", "/v1/spaces/room", {}).status in (200, 201)
