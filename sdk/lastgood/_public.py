@@ -81,6 +81,7 @@ from lastgood.errors import Forbidden as Forbidden
 from lastgood.errors import Gone as Gone
 from lastgood.errors import IdempotencyConflict as IdempotencyConflict
 from lastgood.errors import ImportFailed as ImportFailed
+from lastgood.errors import Incomplete as Incomplete
 from lastgood.errors import Installing as Installing
 from lastgood.errors import InternalError as InternalError
 from lastgood.errors import LastgoodError as LastgoodError

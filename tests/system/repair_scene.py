@@ -6,6 +6,8 @@ import shlex
 import sys
 from datetime import timedelta
 
+from lastgood.client.incomplete import even_if_incomplete
+
 NUMBERS = itertools.count()
 SCRIPT = """import json, sys
 for case in map(json.loads, sys.stdin):
@@ -49,10 +51,10 @@ class Scene:
         return [(await room.load())["gold"] for room in self.rooms]
 
     def repair(self, function=less, **more):
-        return self.store.repair(self.name, function, **self.how | more)
+        return even_if_incomplete(self.store.repair(self.name, function, **self.how | more))
 
     def undo(self, **more):
-        return self.store.undo_repair(self.name, add=["gold"], **more)
+        return even_if_incomplete(self.store.undo_repair(self.name, add=["gold"], **more))
 
     @property
     def words(self):

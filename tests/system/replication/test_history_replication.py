@@ -62,8 +62,11 @@ def test_gap_is_skipped_and_reported_until_its_only_holder_returns(started, tmp_
         for command in (SEARCH, repair, changed):
             assert "reachable member" in user.run(*command, code=1), command
         assert user.invoke("log", "room-5", "gold").exit_code
-        with lastgood.sync.connect(cluster.node("n3").http) as lagging, pytest.raises(lastgood.Unavailable):
-            list(lagging.states("room-", at=in_gap))
+        with lastgood.sync.connect(cluster.node("n3").http) as lagging:
+            with pytest.raises(lastgood.Unavailable):
+                list(lagging.states("room-", at=in_gap))
+            with pytest.raises(lastgood.Incomplete, match="reachable member"):
+                lagging.changed("room-", since=since)
         assert {space.load()["gold"] for space in rooms.spaces.values()} == {-1}
 
         cluster.start(["n1"])

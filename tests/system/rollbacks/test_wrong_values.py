@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Iterator
+from contextlib import nullcontext
 from datetime import timedelta
 from typing import Any
 
@@ -73,8 +74,9 @@ def test_what_a_position_identifies(store: Store, good: Any, bad: Any, path: str
     store.put("positions", {"items": good})
     moment = now(store)
     store.put("positions", {"items": bad})
-    result = store.rollback(names=["positions"], to=moment, only=path)
-    assert (store.get("positions")["items"], bool(result.without)) == (good if is_restored else bad, not is_restored)
+    with nullcontext() if is_restored else pytest.raises(lastgood.Incomplete):
+        assert not store.rollback(names=["positions"], to=moment, only=path).without
+    assert store.get("positions")["items"] == (good if is_restored else bad)
 
 
 def test_undo_trusts_positions(user: User, store: Store) -> None:
@@ -152,5 +154,6 @@ def test_withheld_value_is_named_and_fails_the_command_among_many_new_spaces(use
     command = "rollback", "--prefix", "hall-", "--to", moment, "--only", "gold"
     for options in ([], ["--group-size", "10"]):
         assert "might be wrong: hall-old" in user.run(*command, *options, code=1)
-    result = store.rollback(prefix="hall-", to=moment, only="gold")
-    assert result.skipped_counts == {"created_later": 30, "other_migrations": 1}
+    with pytest.raises(lastgood.Incomplete, match="not rolled back: hall-old: ") as raised:
+        store.rollback(prefix="hall-", to=moment, only="gold")
+    assert raised.value.result.skipped_counts == {"created_later": 30, "other_migrations": 1}

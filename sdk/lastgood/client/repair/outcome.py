@@ -28,6 +28,10 @@ class Leave(Exception):
     __reduce__ = LastgoodError.__reduce__
 
 
+class Declined(Leave):
+    """The user's code has skipped the space, whereas any other `Leave` reports an obstacle."""
+
+
 class RepairFailed(LastgoodError):
     """A repair stopped because its script failed or another run is in progress. Completed repairs are kept; run it
     again to resume.
@@ -46,6 +50,7 @@ class Repaired(Struct, frozen=True):
     changed: Names of the spaces that this run has changed.
     earlier: Number of spaces that an earlier run had repaired, or undone.
     left: Maps each skipped space that may still need the repair to the reason.
+    declined: Names of the spaces in `left` that the function or script itself has skipped.
     examples: The first 20 changed spaces, with fields that differ.
     warnings: Problems that did not stop the run, such as different responses to the same input.
     thinned: Names of the spaces whose steps are incomplete, because their history has been thinned.
@@ -67,6 +72,7 @@ class Repaired(Struct, frozen=True):
     warnings: list[str] = []
     thinned: list[str] = []
     compared: int | None = None
+    declined: list[str] = []
 
     def __repr__(self) -> str:
         return short_repr(self, "seen changed", "earlier left thinned warnings")

@@ -5,8 +5,8 @@ import codecs
 import os
 import select
 import signal
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
+from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import partial
 from inspect import isawaitable, iscoroutinefunction
 from pathlib import Path
@@ -16,7 +16,7 @@ import msgspec
 from msgspec import Raw, Struct
 
 from lastgood.client.repair.long_lines import LineBuffer
-from lastgood.client.repair.outcome import Leave, RepairFailed
+from lastgood.client.repair.outcome import Declined, Leave, RepairFailed
 from lastgood.client.repair.responses import ScriptResponse
 from lastgood.client.repair.returned_types import encode_returned
 from lastgood.encoding import exact
@@ -54,17 +54,29 @@ def function_runner(function: Callable[[dict[str, Any]], Any]) -> ScriptRunner:
 
 async def call_function(function: Callable[[Any], Any], space: str, build_record: Callable[[], Any]) -> Any:
     """Returns the repaired state. A synchronous function runs in a thread. Exceptions propagate to the repair."""
-    if iscoroutinefunction(function):
-        state = function(build_record())
-    else:
-        state = await asyncio.to_thread(lambda: function(build_record()))
+
+    def call() -> Any:
+        record = build_record()  # raises Leave if a state does not fit the function's type
+        with _leave_as_declined():
+            return function(record)
+
+    state = call() if iscoroutinefunction(function) else await asyncio.to_thread(call)
     if isawaitable(state):
-        state = await state
+        with _leave_as_declined():
+            state = await state
     if state is None:
         raise RepairFailed(f"{space}: the function returned None, not the repaired state")
     if isinstance(state, dict) and state.get("space") == space and state.keys() >= {"before", "after", "now"}:
         raise RepairFailed(f'{space}: the function returned the whole case, not its "now"')
     return state
+
+
+@contextmanager
+def _leave_as_declined() -> Iterator[None]:
+    try:
+        yield
+    except Leave as reason:
+        raise Declined(str(reason)) from reason
 
 
 class _ResponseFields(Struct):
@@ -148,7 +160,7 @@ class _ScriptProcess:
         if self._pending_output.strip():
             raise RepairFailed(f"{space}: the script printed a second line, {_excerpt(self._pending_output)}")
         if response.leave is not None and response.leave is not False:
-            raise Leave(
+            raise Declined(
                 response.leave if isinstance(response.leave, str) and response.leave else "the script skipped it"
             )
         if bytes(response.now) == b"null":

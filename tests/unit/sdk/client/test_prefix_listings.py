@@ -40,8 +40,10 @@ async def test_star_is_refused_only_if_no_page_has_that_key() -> None:
         await anext(StateListing(store_with_two_pages(UNSET), request))
 
 
-@pytest.mark.parametrize(("code", "is_complete"), [("history_unreachable", False), ("not_retained", True)])
-async def test_past_listing_fails_at_its_end_only_if_history_was_unreachable(code, is_complete) -> None:
+@pytest.mark.parametrize(
+    ("code", "error"), [("history_unreachable", lastgood.Unavailable), ("not_retained", lastgood.Incomplete)]
+)
+async def test_past_listing_fails_at_its_end_and_says_whether_a_retry_may_help(code, error) -> None:
     async def ask(request: requests.ListStates) -> Any:
         unreadable = {"b": "it has been deleted", "c": "the history before lvc:5 is missing"}
         codes = {"b": "not_retained", "c": code}
@@ -53,7 +55,7 @@ async def test_past_listing_fails_at_its_end_only_if_history_was_unreachable(cod
     store._to_moment = AsyncMock(return_value=AtLabel("good"))
     listing = StateListing(store, requests.ListStates(), at="good", must_be_complete=True)
     assert (await anext(listing)).space == "a"
-    with pytest.raises(StopAsyncIteration if is_complete else lastgood.Unavailable):
+    with pytest.raises(error):
         await anext(listing)
     assert [*listing.unreadable] == ["b", "c"]
 
