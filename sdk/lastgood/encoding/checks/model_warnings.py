@@ -7,7 +7,7 @@ from typing import Any, Final
 from lastgood.encoding.checks.diagnostics import children, find_differences
 from lastgood.encoding.classes.mirrors import is_model
 from lastgood.encoding.classes.models import accepted_names, alternative_names, has_alternative_names
-from lastgood.encoding.classes.schema import report_two_names
+from lastgood.encoding.classes.renames import report_two_names
 from lastgood.process.once import is_first_time
 
 _log: Final = logging.getLogger("lastgood.save")

@@ -1,13 +1,12 @@
-"""Analyses the declared type of a codec: checks that it can be saved, and renames fields.
+"""Analyses the declared type of a codec: checks that it can be saved, and lists the types within it.
 
 A `node` is msgspec's description of a type (`msgspec.inspect`). Schemas identify classes by their fields.
 """
 
-import logging
 import typing
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import suppress
-from typing import Any, Final, NoReturn
+from typing import Any, Final
 
 import msgspec
 from msgspec import inspect
@@ -15,13 +14,8 @@ from msgspec import inspect
 from lastgood.encoding.classes.declarations import class_of, field_types, resolve_alias
 from lastgood.encoding.classes.defaults import OBJECT_NODES, child_types
 from lastgood.encoding.classes.pydantic_dataclasses import default_of, is_field_info
-from lastgood.encoding.frame import Incompatible, Unsavable
-from lastgood.process.once import is_first_time
+from lastgood.encoding.frame import Unsavable
 
-type TwoNamesHandler = Callable[[type, str, str], None]
-"""Receives a class, and two names of one of its fields that have different values. The first takes precedence."""
-
-_log: Final = logging.getLogger("lastgood.load")
 _POSITIONAL_ERROR: Final = (
     "is saved by position, so a field that is added or moved would be misread: use a dataclass or Struct"
 )
@@ -37,7 +31,7 @@ def describe_type(declared_type: Any, name: str) -> inspect.Type:
         path, unsupported_type, field = _find_unsupported_type(declared_type, name)
         type_name = getattr(unsupported_type, "__qualname__", repr(unsupported_type))
         raise _unserializable_error(path, type_name, field) from error
-    for path, node, field in _walk(root, name, "", ()):
+    for path, node, field in walk_type(root, name, "", ()):
         _check_savable(path, node, field)
     return root
 
@@ -82,14 +76,14 @@ def reject_bytes_fields(root: inspect.Type, name: str) -> None:
 
     JSON stores bytes as text, so old values would be misread after a field changed between str and bytes.
     """
-    for path, node, _ in _walk(root, name, "", ()):
+    for path, node, _ in walk_type(root, name, "", ()):
         if isinstance(node, inspect.BytesType | inspect.ByteArrayType | inspect.MemoryViewType):
             raise Unsavable(
                 f"{path} has type bytes, which JSON cannot distinguish from a string; use StructCodec", path=path
             )
 
 
-def _walk(
+def walk_type(
     node: inspect.Type, path: str, field: str, ancestor_ids: tuple[int, ...]
 ) -> Iterator[tuple[str, inspect.Type, str]]:
     """Yields `node` and all types within it, each with its path and its enclosing field (`Class.field`, or "")."""
@@ -98,7 +92,7 @@ def _walk(
     yield path, node, field
     for step, child in child_types(node):
         enclosing_field = f"{node.cls.__name__}{step}" if isinstance(node, OBJECT_NODES) else field
-        yield from _walk(child, path + step, enclosing_field, (*ancestor_ids, id(node)))
+        yield from walk_type(child, path + step, enclosing_field, (*ancestor_ids, id(node)))
 
 
 def default_of_field(field: Any) -> Any:
@@ -109,99 +103,3 @@ def default_of_field(field: Any) -> Any:
         with suppress(LookupError):  # the factory needs other fields
             return default_of(field.default, {})
     return field.default
-
-
-def report_two_names(cls: type, used_name: str, ignored_name: str) -> None:
-    """Warns once that a loaded state has different values under two names of one field."""
-    if is_first_time("two names", cls, ignored_name):
-        _log.warning(
-            "a stored %s has different values in %r and %r, which are two names of one field, so the value of %r is "
-            "ignored. If two versions of the program write this state, they lose each other's changes: rename the "
-            "attribute, and never the stored name",
-            cls.__name__,
-            used_name,
-            ignored_name,
-            ignored_name,
-        )
-
-
-def refuse_two_names(cls: type, name: str, other_name: str) -> NoReturn:
-    raise Incompatible(
-        f"a {cls.__name__} would have different values in {name!r} and {other_name!r}, which are two names of one "
-        "field, so two versions of the program would lose each other's changes; nothing was saved. Merge the values in "
-        f"a change without a type. If {other_name!r} is a separate field, declare it"
-    )
-
-
-class FieldRenamer:
-    """Renames fields of older mementos: `{"Player.hp": ("health",)}` reads `health` as `hp`."""
-
-    def __init__(self, root: inspect.Type, renamed: Mapping[str, str | tuple[str, ...]]) -> None:
-        self._root = root
-        self.new_names_by_class: dict[str, dict[str, str]] = {}
-        """For each class name, a map from the old names of its fields to the current ones."""
-        classes: list[Any] = [node for _, node, _ in _walk(root, "", "", ()) if isinstance(node, OBJECT_NODES)]
-        fields_by_name = {f"{node.cls.__name__}.{field.name}": field for node in classes for field in node.fields}
-        for name, old_names in renamed.items():
-            if name not in fields_by_name:
-                raise ValueError(
-                    f"renamed: there is no field {name}; the fields are {', '.join(sorted(fields_by_name)) or 'none'}"
-                )
-            class_name = name.partition(".")[0]
-            for old_name in (old_names,) if isinstance(old_names, str) else old_names:
-                if any(
-                    old_name == fields_by_name[key].encode_name
-                    for key in fields_by_name
-                    if key.startswith(f"{class_name}.")
-                ):
-                    raise ValueError(
-                        f"renamed: {old_name!r} is a current field of {class_name}, "
-                        f"so it can't be an old name of {name}"
-                    )
-                self.new_names_by_class.setdefault(class_name, {})[old_name] = fields_by_name[name].encode_name
-
-    def __bool__(self) -> bool:
-        return bool(self.new_names_by_class)
-
-    def __call__(self, plain_data: Any, on_two_names: TwoNamesHandler | None = None) -> Any:
-        """Returns untyped decoded data with the current field names."""
-        return self._rename_within(self._root, plain_data, on_two_names)
-
-    def _rename_within(self, node: Any, value: Any, on_two_names: TwoNamesHandler | None) -> Any:
-        if isinstance(node, inspect.UnionType):
-            for member in node.types:
-                tag_field = getattr(member, "tag_field", None)
-                # At most one type of the union fits this kind of value. The others leave it as it is.
-                if tag_field is None or (
-                    isinstance(value, dict) and value.get(tag_field) == getattr(member, "tag", None)
-                ):
-                    value = self._rename_within(member, value, on_two_names)
-        elif isinstance(value, dict):
-            if isinstance(node, OBJECT_NODES):
-                return self._rename_fields(node, value, on_two_names)
-            if isinstance(node, inspect.DictType):
-                return {key: self._rename_within(node.value_type, child, on_two_names) for key, child in value.items()}
-        elif isinstance(value, list):
-            if isinstance(node, inspect.TupleType):
-                if len(value) == len(node.item_types):
-                    return [
-                        self._rename_within(item_type, child, on_two_names)
-                        for item_type, child in zip(node.item_types, value, strict=True)
-                    ]
-            elif hasattr(node, "item_type"):
-                return [self._rename_within(node.item_type, item, on_two_names) for item in value]
-        return value
-
-    def _rename_fields(self, node: Any, value: dict[Any, Any], on_two_names: TwoNamesHandler | None) -> dict[Any, Any]:
-        new_names = self.new_names_by_class.get(node.cls.__name__, {})
-        types = {field.encode_name: field.type for field in node.fields}
-        fields = {key: child for key, child in value.items() if key not in new_names}
-        for old_name, new_name in new_names.items():
-            if old_name in value:
-                used = fields.setdefault(new_name, value[old_name])
-                if on_two_names and used is not value[old_name] and used != value[old_name]:
-                    on_two_names(node.cls, new_name, old_name)
-        return {
-            key: self._rename_within(types[key], child, on_two_names) if key in types else child
-            for key, child in fields.items()
-        }

@@ -22,7 +22,9 @@ from lastgood.encoding.checks.model_bytes import reject_ambiguous_bytes
 from lastgood.encoding.checks.model_validation import load_model
 from lastgood.encoding.classes.declarations import explain_recursive_alias
 from lastgood.encoding.classes.defaults import DefaultsFiller
+from lastgood.encoding.classes.fingerprints import fingerprint
 from lastgood.encoding.classes.mirrors import has_fields, is_model
+from lastgood.encoding.classes.renames import FIRST_RENAME_VERSION, FieldRenamer
 from lastgood.encoding.codecs.plain import NO_SCHEMA, pack_plain, unpack_plain
 from lastgood.encoding.codecs.protobuf import ProtobufCodec
 from lastgood.encoding.codecs.structs import Codec, DeferredChecks, StructCodec, encode_payload
@@ -98,6 +100,8 @@ def unpack_anything(memento: Memento, kind: Any = None) -> Any:
             return _to_ndarray(msgspec.msgpack.decode(memento.payload, type=_Array))
         if kind is None:
             return GENERIC_DECODERS[memento.kind](memento.payload)
+        if memento.reads_from >= FIRST_RENAME_VERSION and _is_other_version(kind, memento):
+            FieldRenamer(type_info(kind), {}).check_newer(GENERIC_DECODERS[memento.kind](memento.payload), memento)
         value = GENERIC_DECODERS[memento.kind](memento.payload, type=kind, dec_hook=load_model)
         defaults = _defaults_of(kind)
         defaults.complete_pydantic_dataclasses(value)
@@ -111,6 +115,11 @@ def unpack_anything(memento: Memento, kind: Any = None) -> Any:
     if memento.kind is Kind.JSON:
         reject_ambiguous_bytes(value, kind, memento)
     return value
+
+
+def _is_other_version(kind: Any, memento: Memento) -> bool:
+    """A class with another name than the schema is only a view of some fields."""
+    return getattr(kind, "__name__", "").lower() == memento.schema and _fingerprint_of(kind) != memento.fingerprint
 
 
 def decode_exact_state(memento: Memento) -> Any:
@@ -155,6 +164,11 @@ def repack_with_schema(memento: Memento, state: Any) -> Memento:
 @lru_cache(maxsize=256)
 def _codec_of(cls: Any) -> Codec[Any]:
     return ProtobufCodec(cls, version=1) if hasattr(cls, "DESCRIPTOR") else StructCodec(cls, version=1)
+
+
+@lru_cache(maxsize=256)
+def _fingerprint_of(declared_type: Any) -> bytes:
+    return fingerprint(type_info(declared_type))
 
 
 @lru_cache(maxsize=256)

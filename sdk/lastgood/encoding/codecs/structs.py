@@ -21,7 +21,8 @@ from lastgood.encoding.classes.declarations import explain_recursive_alias
 from lastgood.encoding.classes.defaults import DefaultsFiller
 from lastgood.encoding.classes.fingerprints import fingerprint, possible_fingerprints
 from lastgood.encoding.classes.mirrors import MirrorBuilder, build_mirror, has_fields
-from lastgood.encoding.classes.schema import FieldRenamer, describe_type, reject_bytes_fields, report_two_names
+from lastgood.encoding.classes.renames import FIRST_RENAME_VERSION, FieldRenamer, report_two_names
+from lastgood.encoding.classes.schema import describe_type, reject_bytes_fields
 from lastgood.encoding.frame import DamagedMemento, Incompatible, Kind, Memento, Unsavable, check_name_and_versions
 
 # Type checkers cannot derive a result type from these, such as `A | B`. A class is deliberately not among them, so that
@@ -57,8 +58,19 @@ class VersionedCodec:
     _kind: ClassVar[Kind]
     _fingerprint: bytes
 
-    def __init__(self, name: str, version: int, reads_from: int, readable_from: int) -> None:
+    def __init__(
+        self,
+        name: str,
+        version: int,
+        reads_from: int,
+        readable_from: int | None,
+        renamed: Mapping[str, Any] | None = None,
+    ) -> None:
         """Raises ValueError for an invalid name or version."""
+        if readable_from is None:
+            has_new_names = version != 1 and any(dict(renamed or {}).values())
+            readable_from = FIRST_RENAME_VERSION if has_new_names else 1
+        self._knows_renames = bool(renamed)
         check_name_and_versions(name, version, readable_from)
         check_name_and_versions(name, version, reads_from)
         self.name = name
@@ -100,10 +112,13 @@ class VersionedCodec:
                 f"{name}: the memento has version {stored_version}, but version {version} of this code reads "
                 f"only version {self.reads_from} and later"
             )
-        if version < memento.reads_from:
+        # The `renamed=` of version 1 can only be a reverse one, which was written in order to read such a memento.
+        may_have_renames = memento.reads_from == FIRST_RENAME_VERSION
+        if version < memento.reads_from and not (may_have_renames and self._knows_renames):
+            advice = ". If a field was renamed, give this codec the reverse renamed=" if may_have_renames else ""
             raise Incompatible(
                 f"{name}: the memento has version {stored_version}, to be read by version {memento.reads_from} "
-                f"or newer; this code has version {version}"
+                f"or newer; this code has version {version}{advice}"
             )
         if stored_version == version and self._has_other_fields(memento):
             raise Incompatible(
@@ -156,7 +171,7 @@ class _TypedCodec[S](VersionedCodec):
         exclude: Collection[str] | str = (),
         renamed: Mapping[str, str | tuple[str, ...]] | None = None,
         reads_from: int = 1,
-        readable_from: int = 1,
+        readable_from: int | None = None,
         checked: bool = True,
     ) -> None:
         """Creates a codec for `kind`, which is a dataclass, a msgspec Struct, or a container type of these.
@@ -166,7 +181,8 @@ class _TypedCodec[S](VersionedCodec):
         - `exclude`: fields that are not saved, such as `Player.lock`. They are loaded with their defaults.
         - `renamed`: `{"Player.hp": "health"}` reads the field `health` of another version's memento as `hp`.
         - `reads_from`: the oldest version that this code can read.
-        - `readable_from`: the oldest version of the code that may read what this version writes.
+        - `readable_from`: the oldest version of the code that may read what this version writes. The default
+          is 2 with `renamed`, and otherwise 1.
         - `checked`: whether `pack` verifies that its result can be restored. Disabling this saves time.
 
         Raises Unsavable for a field whose type cannot be encoded, and ValueError for an invalid name.
@@ -174,7 +190,7 @@ class _TypedCodec[S](VersionedCodec):
         if has_fields(type(kind)):
             raise ValueError(f"pass the class {type(kind).__name__}, not an instance of it")
         default_name = getattr(kind, "__name__", "").lower()
-        super().__init__(default_name if name is None else name, version, reads_from, readable_from)
+        super().__init__(default_name if name is None else name, version, reads_from, readable_from, renamed)
         if name is None and get_origin(kind) is Union and len(get_args(kind)) == 2 and NoneType in get_args(kind):
             # Python 3.14 renamed `Optional`, so release 0.12.0 has stored both names.
             self.name, self._alternative_name = "optional", "union"
@@ -272,6 +288,8 @@ class _TypedCodec[S](VersionedCodec):
         """Decodes a new state. Raises DamagedMemento, or Incompatible with the field and the versions."""
         self._check_readable(memento)
         try:
+            if memento.version > self.version and memento.reads_from >= FIRST_RENAME_VERSION:
+                self._renames.check_newer(self._format.decode(memento.payload), memento)
             if self._renames and self._may_have_old_names(memento):
                 # A newer version may have reused an old name for another field.
                 on_two_names = None if memento.version > self.version else report_two_names
@@ -315,8 +333,8 @@ def without_round_trip_check[S](codec: Codec[S]) -> Codec[S]:
 class StructCodec[S](_TypedCodec[S]):
     """Saves dataclasses and msgspec Structs as msgpack: compact, fast, fields by name.
 
-    Newer code reads old mementos and older code new ones. Fields may be added with a default, removed, renamed
-    (`renamed=`) or widened (`int` to `float`, `str` to `str | None`). Other changes are Incompatible.
+    Fields may be added with a default, removed, renamed (`renamed=`) or widened (`int` to `float`, `str` to
+    `str | None`). Other changes are Incompatible. Older code reads new mementos too, unless a field was renamed.
 
     >>> @dataclasses.dataclass
     ... class Game:

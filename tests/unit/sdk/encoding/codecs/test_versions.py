@@ -101,7 +101,42 @@ def test_older_code_reads_a_renamed_field_with_the_reverse_rename(make: Any, wra
     assert codec(old, 1, renamed={"Player.banned": "blocked"}).unpack(save(wrap(new(True)))) == wrap(old(True))
 
 
-@pytest.mark.parametrize(("kind", "default", "value"), [(int, 5, 3), (bool, False, True), (str | None, None, "Dr")])
+DEFAULTS_AND_VALUES = [(int, 5, 3), (bool, False, True), (str | None, None, "Dr")]
+
+
+@pytest.mark.parametrize("old_version", [1, 4])
+@pytest.mark.parametrize(("kind", "default", "value"), DEFAULTS_AND_VALUES)
+def test_reverted_code_never_loads_the_default_of_a_renamed_field(make, kind, default, value, old_version):
+    old, new = player(banned=(kind, default)), player(blocked=(kind, default))
+    saved = make(list[new], version=old_version + 1, renamed={"Player.blocked": "banned"}).pack([new(value)])
+    for reader in (make(list[old], version=old_version), list[old]):
+        with pytest.raises(lastgood.Incompatible, match="renamed="):
+            unpack_anything(saved, reader)
+    assert make(list[old], version=old_version, renamed={"Player.banned": "blocked"}).unpack(saved) == [old(value)]
+
+
+def test_code_after_a_rename_reads_later_versions(make):
+    renamed = {"Player.hp": "health"}
+    second = player(hp=(int, 0), title=(str, ""))
+
+    def read(newer_state, **declared):
+        saved = make(type(newer_state), version=3, renamed=renamed).pack(newer_state)
+        return make(second, version=2, renamed=renamed | declared).unpack(saved)
+
+    assert read(player(hp=int, title=str, motto=str)(7, "Dr", "Onward")) == second(7, "Dr")
+    assert read(player(hp=int)(7)) == read(player(hp=int, level=int)(7, 3)) == second(7)
+    replaced = player(hp=int, motto=str)(7, "Onward")
+    with pytest.raises(lastgood.Incompatible, match=r"renamed=\{'Player.title': \(\)\}"):
+        read(replaced)
+    assert read(replaced, **{"Player.title": ()}) == second(7)
+
+
+def test_class_with_another_name_is_a_view_of_a_state_with_renamed_fields(make):
+    new, view = player(hp=int), make_dataclass("Wallet", [("gems", int, 0)])
+    assert unpack_anything(make(new, version=2, renamed={"Player.hp": "health"}).pack(new(7)), view) == view(0)
+
+
+@pytest.mark.parametrize(("kind", "default", "value"), DEFAULTS_AND_VALUES)
 def test_field_may_be_removed_while_another_of_its_type_is_added(
     make: Any, kind: Any, default: Any, value: Any
 ) -> None:

@@ -239,9 +239,12 @@ def test_copy_in_a_set_and_copy_of_a_typed_dict_inherit_the_fields():
     assert saved["badge"] == {"title": "hero", "rune": 9}
 
 
+UNMARKED = {"readable_from": 1}  # as release 0.13.0 has stored renamed fields
+
+
 def test_plain_class_does_not_hide_a_field_that_a_codec_renames():
     old, new = (make_dataclass("Purse", [(name, int, 0)]) for name in ("gold", "coins"))
-    codec = StructCodec(new, version=2, renamed={"Purse.coins": "gold"})
+    codec = StructCodec(new, version=2, renamed={"Purse.coins": "gold"}, **UNMARKED)
     assert codec.unpack(change(StructCodec(old, version=1).pack(old(500)), new)) == new(500)
     assert change(codec.pack(new(500)), old) == codec.pack(new(500))
     with pytest.raises(Unsavable, match=r"p0/gold.*'coins'"):
@@ -333,7 +336,7 @@ def test_older_codec_is_refused_if_it_may_read_a_renamed_field_as_its_default():
     old_unit = make_dataclass("Unit", [("health", int, 100), ("cache", Any, None)])
     new_unit = make_dataclass("Unit", [("hp", int, 100)])
     old = StructCodec(list[old_unit], name="units", version=1, exclude="Unit.cache")
-    new = StructCodec(list[new_unit], name="units", version=2, renamed={"Unit.hp": "health"})
+    new = StructCodec(list[new_unit], name="units", version=2, renamed={"Unit.hp": "health"}, **UNMARKED)
     with pytest.raises(Unsavable, match=r"p0/0/health.*'hp'"):
         change(new.pack([new_unit(7)]), old, lambda units: setattr(units[0], "health", 100))
     healthy = new.pack([new_unit(100)])  # the default is the true value
@@ -366,7 +369,7 @@ def test_older_codec_is_refused_only_if_the_function_uses_a_renamed_field(define
     old_unit = define("Unit", [("gold", int), ("health", int, 100)])
     new_unit = define("Unit", [("gold", int), ("hp", int, 100)])
     old = StructCodec(list[old_unit], name="units", version=1)
-    new = StructCodec(list[new_unit], name="units", version=2, renamed={"Unit.hp": "health"})
+    new = StructCodec(list[new_unit], name="units", version=2, renamed={"Unit.hp": "health"}, **UNMARKED)
     stored = new.pack([new_unit(1, 7)])
     for use in USES_OF_HEALTH.values():
         with pytest.raises(Unsavable):
@@ -383,7 +386,7 @@ def test_older_codec_is_refused_only_if_the_function_uses_a_renamed_field(define
 def test_older_class_without_a_codec_cannot_use_a_renamed_field():
     old_unit = make_dataclass("Unit", [("gold", int), ("health", int, 100)])
     new_unit = make_dataclass("Unit", [("gold", int), ("hp", int, 100)])
-    new = StructCodec(new_unit, version=2, renamed={"Unit.hp": "health"})
+    new = StructCodec(new_unit, version=2, renamed={"Unit.hp": "health"}, **UNMARKED)
     stored = new.pack(new_unit(1, 7))
     with pytest.raises(Unsavable, match=r"p0/health.*'hp'"):
         change(stored, old_unit, lambda unit: setattr(unit, "health", 100))
@@ -394,7 +397,7 @@ def test_older_codec_keeps_renamed_fields_of_frozen_objects_in_a_set():
     old_unit = make_dataclass("Unit", [("name", str), ("health", int, 100)], frozen=True)
     new_unit = make_dataclass("Unit", [("name", str), ("hp", int, 100)], frozen=True)
     old = StructCodec(set[old_unit], name="units", version=1)
-    new = StructCodec(set[new_unit], name="units", version=2, renamed={"Unit.hp": "health"})
+    new = StructCodec(set[new_unit], name="units", version=2, renamed={"Unit.hp": "health"}, **UNMARKED)
     saved = change(new.pack({new_unit("ann", 7)}), old, lambda units: units.add(old_unit("bob", 5)))
     assert new.unpack(saved) == {new_unit("ann", 7), new_unit("bob", 5)}
 
@@ -414,15 +417,10 @@ def test_removed_field_whose_use_is_invisible_cannot_be_changed(kind, default, o
         change(stored, old, lambda unit: setattr(unit, "mark", other))
 
 
-def test_older_codec_refuses_a_change_if_a_flag_may_have_been_renamed():
-    old_unit, new_unit = (make_dataclass("Unit", [(name, bool, False)]) for name in ("banned", "blocked"))
-    old, new = StructCodec(old_unit, version=1), StructCodec(new_unit, version=2, renamed={"Unit.blocked": "banned"})
-    assert change(new.pack(new_unit(False)), old) == new.pack(new_unit(False))
-    stored = new.pack(new_unit(True))
-    with pytest.raises(Incompatible, match=r"renamed=\{'Unit.banned': 'blocked'\}"):
-        change(stored, old)
-    completed = change(stored, None, lambda unit: unit.update(banned=False))
-    assert change(completed, old) == completed
+def test_older_codec_changes_a_state_in_which_one_flag_has_replaced_another():
+    old_unit, new_unit = (make_dataclass("Unit", [(name, bool, False)]) for name in ("is_new", "has_pet"))
+    stored = StructCodec(new_unit, version=2).pack(new_unit(True))
+    assert change(stored, StructCodec(old_unit, version=1)) == stored
 
 
 @pytest.mark.parametrize(
