@@ -3,7 +3,7 @@
 import csv
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from itertools import chain, islice, repeat
 from types import SimpleNamespace
 from typing import Any, Final, NamedTuple
@@ -12,7 +12,7 @@ import apsw
 import apsw.unicode
 import msgspec
 
-from lastgood_server.tools.cli.output import escape_controls, escape_json_for_stdout, print_to_stderr
+from lastgood_server.tools.cli.output import escape_controls, escape_json_for_stdout
 
 Row = tuple[Any, ...]
 
@@ -21,8 +21,13 @@ NUMERIC_TYPES: Final = {int, float, type(None)}
 ROWS_PER_BATCH: Final = 1000  # The first batch determines the column widths.
 UNDECODED_BYTE: Final = re.compile("[\udc80-\udcff]")  # how `surrogateescape` represents an invalid byte
 _BARE_IDENTIFIER: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
-# The text that a spreadsheet evaluates. A signed number is harmless, and so is a sign on its own.
-_looks_like_formula: Final = re.compile(r"\s*(?![+-]\d+(?:\.\d*)?(?:[eE][+-]?\d+)?\Z)[=+@-].", re.DOTALL).match
+# The text that a spreadsheet evaluates. A signed number, a telephone number and a sign on its own are harmless. The
+# apostrophe that escapes a formula is itself escaped before one, so that `unescape_formula` can restore every text.
+_needs_apostrophe: Final = re.compile(
+    r"'*\s*(?![+-](?:[\d ().,/-]*(?:\d[eE][+-]?\d+|%)?|inf)\Z)[=+@\-\uff1d\uff0b\uff20\uff0d].", re.DOTALL
+).match
+_needs_quotes_between_tabs: Final = re.compile(r'^"|[\t\r\n]').search
+_MARKDOWN_SYNTAX: Final = re.compile(r"[\\|<\[`*~]|&(?=#?\w+;)|(?<![^\W_])_|_(?![^\W_])")  # _ is literal within a word
 _DELETE_TABS_AND_NEWLINES: Final = dict.fromkeys(map(ord, "\t\r\n"))  # a table for `str.translate`
 
 
@@ -37,6 +42,11 @@ def literal(value: Any) -> str:
             escaped_literal = apsw.format_sql_value(value.replace("\r", placeholder))
             return f"replace({escaped_literal},'{placeholder}',char(13))"
     return apsw.format_sql_value(value)
+
+
+def unescape_formula(cell: str) -> str:
+    """Removes the apostrophe that the modes csv and tabs put before a formula."""
+    return cell[1:] if cell.startswith("'") and _needs_apostrophe(cell) else cell
 
 
 def quote_identifier(name: str) -> str:
@@ -54,8 +64,7 @@ class Style:
     null: str = ""
     separator: str | None = None
     table: str = "table"
-    escapes_formulas: bool = False  # in CSV
-    _has_warned_of_formula: bool = field(default=False, init=False)
+    is_raw: bool = False  # disables `ESCAPES`
 
     def format(self, columns: Sequence[str], rows: Iterator[Row]) -> Iterator[str]:
         """Yields the formatted result in chunks, fetching rows as they are needed."""
@@ -73,8 +82,12 @@ class Style:
     def _shows_headers(self) -> bool:
         return self.mode in FRAMES if self.headers is None else self.headers
 
+    def _escape(self, cells: Sequence[str]) -> Sequence[str]:
+        """Escapes the text that the program for which the mode is meant would interpret."""
+        return cells if self.is_raw or self.mode not in ESCAPES else [*map(ESCAPES[self.mode], cells)]
+
     def _column_texts(self, batch: list[Row]) -> list[Sequence[str]]:
-        """Converts a batch of rows to text, and returns one list for each column.
+        """Converts a batch of rows to escaped text, and returns one list for each column.
 
         CSV is read by programs, so its blobs are always hexadecimal. The other modes show a printable blob as text, as
         `sqlite3` does.
@@ -88,16 +101,18 @@ class Style:
             type(None): lambda _: self.null,
         }
         return [
-            list(map(str, values))
-            if set(map(type, values)) <= PLAIN_TYPES
-            else [formatters[type(value)](value) for value in values]
+            self._escape(
+                list(map(str, values))
+                if set(map(type, values)) <= PLAIN_TYPES
+                else [formatters[type(value)](value) for value in values]
+            )
             for values in zip(*batch, strict=True)
         ]
 
     def _format_list(self, columns: Sequence[str], rows: Iterator[Row]) -> Iterator[str]:
         join = self.column_separator.join
         if self._shows_headers():
-            yield join(columns) + "\n"
+            yield join(self._escape(columns)) + "\n"
         for batch in _batches(rows):
             yield "\n".join(map(join, zip(*self._column_texts(batch), strict=True))) + "\n"
 
@@ -106,20 +121,11 @@ class Style:
         # The writer quotes a CR only if its line terminator is CRLF, so the terminator is replaced afterwards.
         writer = csv.writer(SimpleNamespace(write=lines.append), delimiter=self.column_separator)
         if self._shows_headers():
-            writer.writerow(self._handle_formulas(columns))
+            writer.writerow(self._escape(columns))
         for batch in chain([[]], _batches(rows)):  # The empty batch emits the header even if there are no rows.
-            writer.writerows(zip(*map(self._handle_formulas, self._column_texts(batch)), strict=True))
+            writer.writerows(zip(*self._column_texts(batch), strict=True))
             yield "".join([f"{line[:-2]}\n" for line in lines])
             lines.clear()
-
-    def _handle_formulas(self, cells: Sequence[str]) -> Sequence[str]:
-        """Escapes the cells that a spreadsheet would evaluate if that was requested, or else warns of the first one."""
-        if self.escapes_formulas:
-            return [f"'{cell}" if _looks_like_formula(cell) else cell for cell in cells]
-        if not self._has_warned_of_formula and (formula := next(filter(_looks_like_formula, cells), None)):
-            self._has_warned_of_formula = True
-            print_to_stderr(f"warning: a spreadsheet would evaluate {formula[:40]!r}; --escape-formulas prevents that")
-        return cells
 
     def _format_jsonl(self, columns: Sequence[str], rows: Iterator[Row]) -> Iterator[str]:
         encode = msgspec.json.Encoder().encode_lines
@@ -163,7 +169,7 @@ class Style:
         """Formats a table with right-aligned numbers. A wider value in a later batch shifts the rest of its row."""
         frame = FRAMES[self.mode]
         first_rows = list(islice(rows, ROWS_PER_BATCH))
-        headings = _escape_controls(columns)
+        headings = _escape_controls(self._escape(columns))
         first_texts = [_escape_controls(values) for values in self._column_texts(first_rows)] or [[] for _ in headings]
         widths = [max(map(_display_width, values), default=0) for values in first_texts]
         if self._shows_headers():
@@ -202,6 +208,22 @@ class Frame(NamedTuple):
     bottom_rule: str
 
 
+def _escape_formula(cell: str) -> str:
+    return f"'{cell}" if _needs_apostrophe(cell) else cell
+
+
+def _escape_between_tabs(cell: str) -> str:
+    """Also quotes a cell if a part of it would otherwise become another cell, which could be a formula."""
+    cell = _escape_formula(cell)
+    return '"' + cell.replace('"', '""') + '"' if _needs_quotes_between_tabs(cell) else cell
+
+
+def _escape_markdown(cell: str) -> str:
+    return _MARKDOWN_SYNTAX.sub(r"\\\g<0>", cell)
+
+
+# JSON and SQL need no entry, because their own syntax quotes every text.
+ESCAPES: Final = {"csv": _escape_formula, "tabs": _escape_between_tabs, "markdown": _escape_markdown}
 MODES: Final[dict[str, Callable[[Style, Sequence[str], Iterator[Row]], Iterator[str]]]] = {
     "box": Style._format_aligned,
     "column": Style._format_aligned,

@@ -14,7 +14,7 @@ from typing import Final
 import apsw
 import msgspec
 
-from lastgood_server.tools.cli.extensions.sql.sqlformat import quote_identifier
+from lastgood_server.tools.cli.extensions.sql.sqlformat import quote_identifier, unescape_formula
 from lastgood_server.tools.cli.output import truncate_text
 
 Row = list[str | None]
@@ -78,27 +78,59 @@ class SeparatorDetector:
 
 
 def import_csv(
-    db: apsw.Connection, table: str, lines: Iterable[str], separator: str, skip: int, warn: Callable[[str], object]
+    db: apsw.Connection,
+    table: str,
+    lines: Iterable[str],
+    separator: str,
+    skip: int,
+    warn: Callable[[str], object],
+    *,
+    is_raw: bool = False,
 ) -> dict[str, str]:
     """Imports all rows after the first `skip`. Raises BadCsv.
 
     If the table does not exist, it is created with the first of these rows as its header. Returns the new columns that
-    had to be TEXT, each with an example of a value that required it.
+    had to be TEXT, each with an example of a value that required it. With `is_raw`, escaped formulas keep their
+    apostrophe.
     """
     csv.field_size_limit(db.limit(apsw.SQLITE_LIMIT_LENGTH))
     reader = csv.reader(lines, delimiter=separator, strict=True)
-    rows = ((reader.line_num, row) for row in islice(reader, skip, None))
+    rows = ((reader.line_num, row if is_raw else [*map(unescape_formula, row)]) for row in islice(reader, skip, None))
     text_columns: dict[str, str] = {}
     try:
         with db:
             if is_any_by_column := dict(db.execute(_COLUMNS_QUERY, (table,))):
-                fitted_rows = _fit_to_width(rows, table, len(is_any_by_column))
-                _insert(db, table, len(is_any_by_column), _reject_lossy_values(fitted_rows, is_any_by_column))
+                _import_into_existing_table(db, table, rows, is_any_by_column)
             else:
                 text_columns = _import_into_new_table(db, table, rows, warn)
     except csv.Error as error:
         raise BadCsv(f"line {reader.line_num}: {error}; check its quotes") from None
     return text_columns
+
+
+def _import_into_existing_table(
+    db: apsw.Connection, table: str, rows: Iterator[tuple[int, list[str]]], is_any_by_column: dict[str, bool]
+) -> None:
+    first_line, first_row = next(((line, row) for line, row in rows if row), (0, []))
+    if named_columns := _columns_in_header(first_row, [*is_any_by_column]):
+        is_any_by_column = {name: is_any_by_column[name] for name in named_columns}
+    else:
+        rows = chain([(first_line, first_row)], rows)
+    fitted_rows = _fit_to_width(rows, "the header" if named_columns else table, len(is_any_by_column))
+    _insert(db, table, [*is_any_by_column], _reject_lossy_values(fitted_rows, is_any_by_column))
+
+
+def _columns_in_header(row: list[str], columns: list[str]) -> list[str]:
+    """Returns the columns that a row names, in its order. Returns none if the row is data.
+
+    A single word may be a column's name by chance, so it is a header only if the table has no other column.
+    """
+    column_by_name = {column.strip().lower(): column for column in columns}
+    names = [cell.strip().lower() for cell in row]
+    while names and not names[-1] and "" not in column_by_name:  # after a trailing separator
+        names.pop()
+    is_header = len({*names}) == len(names) >= min(2, len(columns)) and column_by_name.keys() >= {*names}
+    return [column_by_name[name] for name in names] if is_header else []
 
 
 def _import_into_new_table(
@@ -119,7 +151,7 @@ def _import_into_new_table(
         columns = [f"{quote_identifier(name)} {'TEXT' if name in text_columns else 'ANY'}" for name in column_names]
         db.execute(f"create table {quote_identifier(table)}({', '.join(columns)})")
         spool.seek(0)
-        _insert(db, table, len(column_names), map(msgspec.json.decode, spool))
+        _insert(db, table, column_names, map(msgspec.json.decode, spool))
     return text_columns
 
 
@@ -143,11 +175,11 @@ def _check_header(
         warn(problem)
 
 
-def _fit_to_width(rows: Iterable[tuple[int, list[str]]], table: str, width: int) -> Iterator[tuple[int, Row]]:
+def _fit_to_width(rows: Iterable[tuple[int, list[str]]], source_of_width: str, width: int) -> Iterator[tuple[int, Row]]:
     """Yields the non-empty rows with their line numbers, padded with NULL. Raises BadCsv for excess values."""
     for line, row in rows:
         if any(row[width:]):
-            raise BadCsv(f"line {line} has {len(row)} columns, but {table} has {width}")
+            raise BadCsv(f"line {line} has {len(row)} columns, but {source_of_width} has {width}")
         if row:
             yield line, [*row[:width], *[None] * (width - len(row))]
 
@@ -166,8 +198,9 @@ def _reject_lossy_values(rows: Iterable[tuple[int, Row]], is_any_by_column: dict
         yield row
 
 
-def _insert(db: apsw.Connection, table: str, width: int, rows: Iterable[Row]) -> None:
-    db.executemany(f"insert into {quote_identifier(table)} values ({', '.join('?' * width)})", rows)
+def _insert(db: apsw.Connection, table: str, columns: list[str], rows: Iterable[Row]) -> None:
+    target = f"{quote_identifier(table)}({', '.join(map(quote_identifier, columns))})"
+    db.executemany(f"insert into {target} values ({', '.join('?' * len(columns))})", rows)
 
 
 def _is_lossy_as_number(text: str) -> bool:
