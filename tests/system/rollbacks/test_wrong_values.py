@@ -79,6 +79,31 @@ def test_what_a_position_identifies(store: Store, good: Any, bad: Any, path: str
     assert store.get("positions")["items"] == (good if is_restored else bad)
 
 
+@pytest.mark.parametrize(
+    ("old_seats", "new_seats", "is_restored"),
+    [
+        ([(1, 7, 0), (2, 8, 0)], [(1, 7, 10), (2, 8, 20)], True),
+        ([(1, 7, 0), None, (3, 8, 0)], [(1, 7, 10), None, (3, 8, 20)], True),
+        ([(1, 7, 0), (2, 8, 0)], [(1, 8, 10), (2, 7, 20)], False),
+        ([(1, 1, 0), (1, 1, 0)], [(1, 1, 10), (1, 1, 20)], False),
+        ([(True, 1, 0), (False, 1, 0)], [(True, 1, 10), (False, 1, 20)], False),
+    ],
+    ids=["numbered", "empty seat", "users have moved", "not unique", "booleans"],
+)
+def test_unique_integers_confirm_positions(store: Store, old_seats: Any, new_seats: Any, is_restored: bool) -> None:
+    def table(seats: Any, chips: int) -> dict[str, Any]:
+        return {
+            "seats": [seat and dict(zip(("seat", "user", "bet"), seat, strict=True), chips=chips) for seat in seats]
+        }
+
+    store.delete("table")
+    store.put("table", table(old_seats, 900))
+    store.put("table", table(new_seats, -1))
+    with nullcontext() if is_restored else pytest.raises(lastgood.Incomplete):
+        store.rollback(names=["table"], where="seats/*/chips < 0", only="seats/*/chips")
+    assert store.get("table") == table(new_seats, 900 if is_restored else -1)
+
+
 def test_undo_trusts_positions(user: User, store: Store) -> None:
     store.put("undone-board", ranks((101, 900), (102, 50)))
     store.put("undone-board", ranks((101, -1), (102, 50)))

@@ -99,7 +99,26 @@ def _match_positions(current: list[Any], older: list[Any], item_path: PathSegmen
         return other_fields is not ABSENT and is_equal(other_fields, _without(old_item, item_path))
 
     unclear = frozenset(index for index, item in enumerate(current) if not is_same_item(item, older[index]))
+    if unclear and _numbers_confirm_positions(current, older, item_path):
+        unclear = frozenset()
     return ItemMatch([None if index in unclear else index for index in range(len(current))], "", unclear)
+
+
+def _numbers_confirm_positions(current: list[Any], older: list[Any], item_path: PathSegments) -> bool:
+    """Returns whether a field of unique integers, such as a seat's number, is unchanged, and no other shows a move."""
+    pairs = [pair for pair in zip(current, older, strict=True) if pair != (None, None)]  # an empty seat may be null
+    if not item_path or item_path[0] is None or not all(isinstance(item, dict) for pair in pairs for item in pair):
+        return False
+    is_confirmed = False
+    first_item, _ = pairs[0]
+    for name in first_item.keys() - {key_for_segment(first_item, item_path[0])}:
+        numbers, old_numbers = ([item.get(name) for item in items] for items in zip(*pairs, strict=True))
+        if {*map(type, numbers + old_numbers)} == {int} and len({*numbers}) == len({*old_numbers}) == len(pairs):
+            old_indexes = {number: index for index, number in enumerate(old_numbers)}
+            if any(old_indexes.get(number, index) != index for index, number in enumerate(numbers)):
+                return False
+            is_confirmed |= numbers == old_numbers
+    return is_confirmed
 
 
 def _without(value: Any, names: PathSegments) -> Any:
