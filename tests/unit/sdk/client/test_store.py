@@ -257,9 +257,7 @@ async def test_import_skips_chunks_of_zeros(room: lastgood.Space, cluster: FakeC
     assert await room.read() == bytes(5 << 20) + b"end"
 
 
-async def test_failed_import_reports_the_lvc_to_roll_back_to(
-    room: lastgood.Space, cluster: FakeCluster, tmp_path: Path
-) -> None:
+async def test_failed_import_changes_nothing(room: lastgood.Space, cluster: FakeCluster, tmp_path: Path) -> None:
     await room.write(0, b"before")
     (tmp_path / "f").write_bytes(os.urandom(5 << 20))
     cluster.fail_writes_from = 3 << 20
@@ -267,8 +265,7 @@ async def test_failed_import_reports_the_lvc_to_roll_back_to(
         await room.import_file(tmp_path / "f", in_flight_bytes_max=1 << 20)
     assert isinstance(failed.value.__cause__, lastgood.StorageFull)
     assert (failed.value.rollback_lvc, failed.value.outcome_known) == (1, True)
-    assert "roll back to LVC 1" in str(failed.value)
-    await room.rollback(lvc=failed.value.rollback_lvc)
+    assert str(failed.value).endswith("; nothing has changed")
     assert await room.read() == b"before"
 
 
