@@ -111,7 +111,7 @@ class GetChangedFields(Question, kw_only=True):
 
     prefix: Name prefix of the spaces.
     since: Start of the period (RFC 3339).
-    until: End of the period (RFC 3339). Defaults to now.
+    until: End of the period (RFC 3339). Defaults to now, as does a future time.
     changed_by: The program or token to examine. Without it, the period is compared with the time before it.
     progress_key: A unique text with which `GET /v1/rollbacks/progress` on the same node reports the progress.
     """
