@@ -52,7 +52,9 @@ def test_random_conditions_match_evaluation_in_python(seed: int) -> None:
     ("text", "state", "wanted"),
     [
         ("gold < 0", {"gold": None}, None),
-        ("gold < 0", {"gold": "-3"}, None),
+        ("gold < 0", {"gold": "-3"}, True),
+        ("gold < 0", {"gold": "-3 coins"}, None),
+        ('gold < "5.00"', {"gold": 4}, True),
         ("gold == null", {"gold": None}, True),
         ("open == true", {"open": 1}, False),
         ("open = true", {"open": True}, True),
@@ -129,26 +131,53 @@ def test_stored_decimals_and_times_are_compared_by_value(
 
 
 @pytest.mark.parametrize(
+    ("stored", "comparison", "expected"),
+    [
+        ("45.00", '< "5.00"', False),
+        ("4.50", '< "10.00"', True),
+        ("45.00", '> "5"', True),
+        ("45", "> 5", True),
+        ("5.0", '< "5.00"', False),
+        ("-5", '< "-3"', True),
+        ("45", '> "5"', None),
+        ("45", '> "40"', True),
+        ("+33123456789", '>= "+49"', None),
+        ("12345e78", '< "80000000"', None),
+        ("12345678", '< "8abc"', True),
+        ("20261231", '< "202701"', None),
+        ("45 gold", '< "5.00"', True),
+        ("2.10", '!= "2.1"', True),
+        ("2027-01-05 18:00:00", '< "2027-01-05T09:00:00"', False),
+        ("2027-01-05T08:00:00", '> "2027-01-05 12:30"', False),
+        ("2027-01-01T11:00:00-05:00", '< "2027-01-01T12:00:00Z"', False),
+        ("2027-01-01T11:00:00+01:00", '< "2027-01-01T12:00:00Z"', True),
+        ("2027-01-01T11:00:00-05:00", '< "2027-01-01T12:00:00"', True),
+        ("2027-01-01T11:00:00Z", '< "last week"', None),
+        ("2027-01-05T08:00:00", '> "2027-01-05 9:00"', None),
+        ("never", '> "2027-01-05"', None),
+        ("", '< "2027-01-05"', None),
+        ("2027-01-01", '< "20270101"', False),
+        ("20261231", '< "2027-01-01"', True),
+        ("20270105-0099", '> "20270105-0001"', True),
+        ("2027-01-01", '< "2027-02"', True),
+        ("2027-01", '< "2027-02"', True),
+        ("2027-01-01", '> ""', True),
+        ("23:00", '< "24:00"', True),
+        ("9:00", '< "10:00"', None),
+        ("ann", '< "bob"', True),
+        ("NaN", '> "5"', None),
+        ("sNaN", "!= true", True),
+    ],
+)
+def test_text_is_ordered_by_the_value_that_it_spells(stored: str, comparison: str, expected: bool | None) -> None:
+    condition = parse(f"a {comparison}")
+    assert condition.judge({"a": stored}).get(()) is expected
+    assert condition.judge_strictly({"a": stored}) is expected
+
+
+@pytest.mark.parametrize(
     ("stored", "text", "verdict", "strict_verdict"),
     [
-        ("45.00", 'a < "5.00"', False, None),
-        ("45.00", 'a > "5"', True, None),
-        ("5.0", 'a < "5.00"', False, None),
-        ("-5", 'a < "-3"', True, None),
-        ("+33123456789", 'a >= "+49"', False, None),
-        ("12345e78", 'a < "80000000"', True, None),
-        ("20261231", 'a < "202701"', True, None),
-        ("4.50", 'a < "5.00"', True, True),
-        ("7.00", 'a < "5.00"', False, False),
-        ("45 gold", 'a < "5.00"', True, True),
-        ("2.10", 'a != "2.1"', True, True),
-        ("2027-01-01T11:00:00-05:00", 'a < "2027-01-01T12:00:00Z"', False, None),
-        ("2027-01-01T11:00:00+01:00", 'a < "2027-01-01T12:00:00Z"', True, True),
-        ("2027-01-01T11:00:00-05:00", 'a < "2027-01-01T12:00:00"', True, True),
-        ("2027-01-01T11:00:00Z", 'a < "last week"', True, None),
-        ("2027-01-01", 'a < "20270101"', True, None),
-        ("2027-01-01", 'a < "2027-02"', True, True),
-        ("2027-01-01", 'a > ""', True, True),
         ("true", "a != true", True, None),
         ("False", "a = false", False, None),
         (1, "a != true", True, None),
@@ -168,7 +197,7 @@ def test_stored_decimals_and_times_are_compared_by_value(
         ([], "a/* != 0", None, None),
     ],
 )
-def test_deletion_does_not_decide_by_the_spelling_of_a_value(
+def test_deletion_does_not_decide_by_the_spelling_of_a_boolean(
     stored: object, text: str, verdict: bool | None, strict_verdict: bool | None
 ) -> None:
     assert max(parse(text).judge({"a": stored}).values(), default=None) is verdict
