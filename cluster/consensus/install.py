@@ -125,6 +125,10 @@ class Installer:
             "base": list(astuple(base)),
             "commit_index": core.visible_commit_index(),
         }
+        # The follower receives no entries until its transfer ends, but may need a changed address for that transfer.
+        members = core.membership.configuration_for_hello(peer.id)
+        if members is not None and members.number > (peer.reported_members.number if peer.reported_members else 0):
+            request["members"] = members
         return core.wire.queue(peer, request)
 
     # ---------------------------------------------------------------- the follower's side
@@ -144,6 +148,7 @@ class Installer:
         if self._installed_base is None and message["first"] <= committed_index:
             # The offer was sent before an earlier installation ended. The leader's log now suffices to catch up.
             return self._acknowledge_offer(peer, message, committed_index)
+        core.membership.on_peer_configuration(message.get("members"))
         core.on_heartbeat(peer, message)
         if self._installed_base is not None:
             return self._attach_log(peer)

@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from typing import Any, Literal, NotRequired, TypedDict
 
 from lastgood_server.cluster.consensus.seams import FollowerStatus
+from lastgood_server.node.log.members import Configuration
 
 
 class AppendEntries(TypedDict):
@@ -35,6 +36,7 @@ class InstallSnapshot(TypedDict):
     commit_index: int  # leaderCommit
     first: int  # the oldest prevLogIndex from which the leader can still replicate
     terms: Sequence[Sequence[int]]  # (first index, term) of the most recent terms in the leader's log
+    members: NotRequired[Configuration]  # the leader's configuration, if it is newer than that in the follower's hello
 
 
 class Heartbeat(TypedDict):
