@@ -14,16 +14,30 @@ from functools import partial
 from queue import SimpleQueue
 from typing import Any, Final
 
+from lastgood_server.wal.checks import ThreadShortage
+
 SLICE_S: Final = 0.004  # the time that long reads share in each iteration of the event loop
 INLINE_JOIN_BYTES_MAX: Final = 2 << 20  # exceeds every state in the simulation, which must not use real threads
 Post = Callable[[Callable[[], object]], object]  # schedules a function on the event loop's thread or in a pool
+
+
+class Executor(ThreadPoolExecutor):
+    """Starts its first thread immediately, so that work only waits longer while no further thread can be started."""
+
+    def __init__(self, workers: int | None, name: str) -> None:
+        super().__init__(workers, thread_name_prefix=name)
+        super()._adjust_thread_count()
+
+    def _adjust_thread_count(self) -> None:
+        with suppress(RuntimeError):  # `submit` has already queued the work
+            super()._adjust_thread_count()
 
 
 class Pool:
     """A thread pool that ignores work after `shutdown`, which the event loop's last callbacks may still submit."""
 
     def __init__(self, workers: int, name: str) -> None:
-        self._executor = ThreadPoolExecutor(workers, thread_name_prefix=name)
+        self._executor = Executor(workers, name)
         self._is_shut_down = False
 
     def submit(self, work: Callable[[], object], /) -> object:
@@ -38,9 +52,12 @@ class Threads:
     """Creates operating system threads, and the locks and queues that they share."""
 
     def spawn(self, work: Callable[[], None], *, name: str) -> threading.Thread:
-        """Starts a thread that does not keep the process alive."""
+        """Starts a thread that does not keep the process alive. Raises ThreadShortage."""
         thread = threading.Thread(target=work, name=name, daemon=True)
-        thread.start()
+        try:
+            thread.start()
+        except RuntimeError as error:
+            raise ThreadShortage(f"cannot start the thread {name!r}: too many tasks or too little memory") from error
         return thread
 
     def here(self) -> object:

@@ -54,11 +54,15 @@ class Corrupt(Exception):
         super().__init__(f"{path} at offset {offset}: expected {expected}, found {found}")
 
 
+class ThreadShortage(RuntimeError):
+    """The operating system has refused to start a thread, as it does at a container's limit of tasks."""
+
+
 def is_shortage(error: BaseException | None) -> bool:
-    """Returns whether an error, or any of its causes, is a lack of memory or of file descriptors."""
+    """Returns whether an error, or any of its causes, is a lack of memory, file descriptors or threads."""
     while error is not None:
         code = getattr(error, "errno", None) or getattr(error, "code", None)  # LMDB's errors have `code`
-        if isinstance(error, MemoryError) or code in SHORTAGE_CODES:
+        if isinstance(error, MemoryError | ThreadShortage) or code in SHORTAGE_CODES:
             return True
         error = error.__cause__
     return False

@@ -6,6 +6,7 @@ an entry that cannot be applied, it does start, but applies nothing from that en
 """
 
 import re
+import signal
 import threading
 from contextlib import suppress
 from pathlib import Path
@@ -31,8 +32,14 @@ def write_halt_file(directory: str, reason: str) -> None:
             Path(directory, HALT_FILE).write_text(reason, encoding="utf-8")
 
     writer = threading.Thread(target=write, daemon=True)
-    writer.start()
-    writer.join(WRITE_TIMEOUT_S)
+    try:
+        writer.start()
+    except RuntimeError:  # No thread can be started. If the write hangs, SIGALRM ends the process.
+        signal.setitimer(signal.ITIMER_REAL, WRITE_TIMEOUT_S)
+        write()
+        signal.setitimer(signal.ITIMER_REAL, 0)
+    else:
+        writer.join(WRITE_TIMEOUT_S)
 
 
 def with_remedy(reason: str) -> str:

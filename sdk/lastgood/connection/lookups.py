@@ -54,7 +54,10 @@ class _Lookup:
         self.previous_outcome = previous_outcome
         self.outcome: Future[_Outcome] = Future()
         self.outcome.set_running_or_notify_cancel()  # A caller that stops waiting must not cancel it for the others.
-        threading.Thread(target=self._run, args=(host,), name="lastgood-lookup", daemon=True).start()
+        try:
+            threading.Thread(target=self._run, args=(host,), name="lastgood-lookup", daemon=True).start()
+        except RuntimeError as error:  # The process is at its limit of threads. The next caller tries again.
+            self.outcome.set_result(_Outcome(time.monotonic(), [], error))
 
     def _run(self, host: str) -> None:
         try:
