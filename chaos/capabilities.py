@@ -102,7 +102,7 @@ if __name__ == "__main__":
         from lastgood_server.chaos.machines.namespaces import enter_namespaces
 
         try:
-            enter_namespaces([sys.executable, "-m", "lastgood_server.chaos.capabilities"])
+            enter_namespaces([sys.executable, "-P", "-m", "lastgood_server.chaos.capabilities"])
         except NamespaceError as error:
             print(f"missing  namespaces: {error}")
             raise SystemExit(1) from error

@@ -16,7 +16,7 @@ from lastgood_server.chaos.scenarios.subjects import SUMMARIES_BY_SUBJECT
 from lastgood_server.chaos.signals import exit_on_sigterm
 from lastgood_server.chaos.verdict.titles import title_of
 from lastgood_server.tools.cli.argument_types import Integer
-from lastgood_server.tools.cli.client import json_option
+from lastgood_server.tools.cli.client import EXIT_NO_RESPONSE, json_option
 from lastgood_server.tools.cli.cluster.partition import heal, partition
 from lastgood_server.tools.cli.output import status_printer, wrap_to_terminal
 
@@ -100,13 +100,13 @@ def run(
     `lastgood chaos list` shows the scenarios. Those that use proxies run without root. Those that use namespaces, such
     as nemesis, power cuts and packet loss, usually need root and report what is missing.
 
-    Prints each fault and a verdict. Exits with 0 if all checks pass, 1 if a check fails, and 5 if this machine cannot
-    run the scenario.
+    Prints each fault and a verdict. Exits with 0 if all checks pass, 1 if a check fails, 3 if the cluster does not
+    start, and 5 if this machine cannot run the scenario.
     """
     definition = SCENARIOS[scenario]
     if definition.needs is not None and not in_namespaces():
         try:
-            enter_namespaces([sys.executable, "-m", "lastgood_server.chaos.cli", *sys.argv[sys.argv.index("run") :]])
+            enter_namespaces([sys.executable, "-Pm", "lastgood_server.chaos.cli", *sys.argv[sys.argv.index("run") :]])
         except NamespaceError as error:
             click.echo(f"skipped: {scenario} needs separate namespaces: {error}", err=True)
             raise SystemExit(EXIT_SKIPPED) from error
@@ -129,6 +129,8 @@ def run(
             click.echo(_wrap_for_terminal(line))
     if report.holds:
         raise SystemExit(0)
+    if report.start_error:
+        raise SystemExit(EXIT_NO_RESPONSE)
     raise SystemExit(EXIT_SKIPPED if report.skipped else 1)
 
 
@@ -169,6 +171,11 @@ def verdict_lines(report: Report) -> list[str]:
     """Formats the findings, the notes and the verdict that are printed at the end of a run."""
     if report.skipped:
         return [f"skipped: {report.scenario} cannot run on this machine: {report.skipped}"]
+    if report.start_error:
+        return [
+            f"error: nothing was tested, because the cluster did not start: {report.start_error}",
+            f"its files are in {report.folder}",
+        ]
     lines = [""]
     lines += [
         f"{'ok  ' if finding.holds else 'FAIL'}  {title_of(finding.name)}: {finding.detail}"

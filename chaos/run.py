@@ -56,6 +56,7 @@ class Report:
     folder: Path | None = None  # the cluster's directory, which is retained only if the run failed
     missing: dict[str, str] = field(default_factory=dict)  # unavailable capability -> reason
     skipped: str = ""  # the reason why the scenario could not run
+    start_error: str = ""  # why the cluster did not start, in which case there are no findings
     result: Path | None = None  # the directory with the history, timeline and logs
 
     @property
@@ -75,6 +76,7 @@ class Report:
             "notes": self.notes,
             "missing": self.missing,
             "skipped": self.skipped,
+            "start_error": self.start_error,
             "folder": str(self.folder) if self.folder is not None else None,
             "result": str(self.result) if self.result is not None else None,
         }
@@ -133,6 +135,7 @@ def run_scenario(
     if result is not None:
         result.mkdir(parents=True, exist_ok=True)
     timeline = FaultTimeline(None if result is None else result / "timeline.jsonl")
+    has_started = False
     try:
         cluster_setup = _create_cluster(scenario, root, create, nodes=nodes, seed=seed, report=report)
         with cluster_setup as (cluster, fabric, machines):
@@ -145,6 +148,7 @@ def run_scenario(
             try:
                 cluster.start()
                 cluster.wait_ready()
+                has_started = True
                 asyncio.run(_run_own_clients(context) if scenario.own_clients else _run_with_workload(context))
             finally:
                 _check_exits_and_save_logs(context)
@@ -154,8 +158,12 @@ def run_scenario(
                 _check_logs_for_repairs(context)
                 if machines is not None and not report.holds:
                     _save_disks(cluster, machines)
-    except (LocalClusterError, FabricError, NamespaceError, ShimError, NobodyLeads, RuntimeError) as error:
-        report.findings.append(Finding("the run itself", False, str(error)))
+    except (LocalClusterError, FabricError, NamespaceError, ShimError, NobodyLeads, RuntimeError, OSError) as error:
+        if has_started:
+            report.findings.append(Finding("the run itself", False, str(error)))
+        else:
+            report.findings.clear()
+            report.start_error = str(error) or repr(error)
     report.seconds = timeline.seconds()
     timeline.close()
     _clean_up_and_write_report(report, root, nodes=nodes, requested_s=seconds)
@@ -409,7 +417,9 @@ def _clean_up_and_write_report(report: Report, root: Path, *, nodes: int, reques
         shutil.rmtree(root, ignore_errors=True)
     else:
         report.folder = root
-    if report.result is not None:
+    if report.result is not None and report.start_error:
+        (report.result / "run.json").unlink(missing_ok=True)  # it would have the verdict of an earlier run
+    elif report.result is not None:
         reproduce_command = (
             f"lastgood chaos run {report.scenario} --seconds {requested_s:g} --seed {report.seed} --nodes {nodes}"
         )

@@ -77,6 +77,7 @@ def _fuzz_with_atheris(name: str, options: argparse.Namespace) -> int:
     directory.mkdir(parents=True, exist_ok=True)
     command = [
         sys.executable,
+        "-P",
         "-m",
         "lastgood_server.chaos.fuzz.guided",
         name,

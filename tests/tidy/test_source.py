@@ -1,6 +1,7 @@
 """Checks the source for banned calls, long functions and machine-specific paths."""
 
 import ast
+import re
 import shutil
 import subprocess
 from pathlib import Path
@@ -35,6 +36,12 @@ def banned(source: str, path: str) -> list[str]:
 
 def test_source_has_no_banned_calls() -> None:
     assert [found for path in SOURCES for found in banned(path.read_text(), str(path.relative_to(ROOT)))] == []
+
+
+def test_child_processes_do_not_import_from_the_working_directory() -> None:
+    """Without `-P`, a user's file such as `token.py` would replace a module of the standard library."""
+    unsafe_call = re.compile(r'sys\.executable,\s*"-[mc]"')
+    assert [path for path in SOURCES if unsafe_call.search(path.read_text())] == []
 
 
 def test_functions_stay_within_the_line_limit() -> None:

@@ -14,4 +14,4 @@ def pin_hashes(module: str) -> None:
     """Restarts Python with a fixed hash seed if needed. PySyncObj iterates over sets, so hashes affect a run."""
     if os.environ.get("PYTHONHASHSEED") != "0":
         os.environ["PYTHONHASHSEED"] = "0"
-        os.execv(sys.executable, [sys.executable, "-m", module, *sys.argv[1:]])
+        os.execv(sys.executable, [sys.executable, "-P", "-m", module, *sys.argv[1:]])

@@ -153,8 +153,8 @@ def test_command_reports_its_result_in_the_exit_status(tmp_path, monkeypatch):
     assert wrong.returncode == 2
 
 
-def test_run_that_cannot_start_fails_and_stops_its_nodes(tmp_path):
-    report, broken, told = hurt("calm", 2, tmp_path, LASTGOOD_HEARTBEAT_MS="5000")
-    assert not report.holds
-    assert "the run itself" in broken, told
+def test_run_that_cannot_start_has_no_verdict_and_stops_its_nodes(tmp_path):
+    report, _, told = hurt("calm", 2, tmp_path, LASTGOOD_HEARTBEAT_MS="5000")
+    assert not report.holds and not report.findings, told
+    assert "heartbeat" in report.start_error
     assert LocalCluster(tmp_path / "cluster").running() == []

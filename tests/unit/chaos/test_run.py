@@ -3,8 +3,11 @@
 import json
 from unittest.mock import AsyncMock, MagicMock, Mock
 
-from lastgood_server.chaos import run
+from click.testing import CliRunner
+
+from lastgood_server.chaos import cli, run
 from lastgood_server.chaos.machines import setup
+from lastgood_server.chaos.network.links import FabricError
 from lastgood_server.chaos.scenarios.base import Scenario
 from lastgood_server.chaos.timeline import FaultTimeline
 from lastgood_server.chaos.verdict.history import Op, OperationHistory
@@ -16,6 +19,15 @@ def test_scenario_with_any_needs_is_skipped_outside_namespaces(monkeypatch, tmp_
     scenario = Scenario("test", "", AsyncMock(), needs=frozenset({"disks"}))
     report = run.run_scenario(scenario, seconds=1, seed=1, out=print, folder=tmp_path)
     assert report.skipped == "namespaces: not running in separate namespaces"
+
+
+def test_failure_to_start_is_not_a_verdict(monkeypatch, tmp_path):
+    monkeypatch.setattr(run.tempfile, "tempdir", str(tmp_path))
+    monkeypatch.setattr(cli, "exit_on_sigterm", Mock())
+    monkeypatch.setattr(run, "_create_cluster", Mock(side_effect=FabricError("the network process has exited")))
+    outcome = CliRunner().invoke(cli.chaos, ["run", "calm", "--result", str(tmp_path)])
+    assert outcome.exit_code == 3 and "did not start: the network process has exited" in outcome.output
+    assert "HOLD" not in outcome.output and not (tmp_path / "run.json").exists()
 
 
 def test_process_faults_end_on_machines_without_disks(monkeypatch, tmp_path):

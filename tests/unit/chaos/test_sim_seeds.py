@@ -17,7 +17,7 @@ def test_pin_hashes_restarts_interpreter_once(monkeypatch):
     monkeypatch.setenv("PYTHONHASHSEED", "random")
     monkeypatch.setattr(sys, "argv", ["ignored", "--seeds", "0:1"])
     pin_hashes("lastgood_server.chaos.sim.cluster")
-    assert calls == [[sys.executable, "-m", "lastgood_server.chaos.sim.cluster", "--seeds", "0:1"]]
+    assert calls == [[sys.executable, "-P", "-m", "lastgood_server.chaos.sim.cluster", "--seeds", "0:1"]]
     assert os.environ["PYTHONHASHSEED"] == "0"
     pin_hashes("lastgood_server.chaos.sim.cluster")
     assert len(calls) == 1, "once is enough"
