@@ -9,6 +9,7 @@ from lastgood_server.cluster.answer import ProblemError
 from lastgood_server.cluster.api.nearest_route import RouteSuggester
 
 PATH_ALIASES: Final = {"/readyz": "/health"}  # as in etcd, where it also fails without a leader
+HEALTH_PATHS: Final = frozenset({"/livez", "/readyz"})  # HAProxy checks them with OPTIONS by default
 
 
 class Route(NamedTuple):
@@ -53,6 +54,8 @@ class Router:
             else:
                 node = node.literal_children.setdefault(segment, _PathNode())
         node.methods[operation.method] = (operation, tuple(names))
+        if operation.path in HEALTH_PATHS:
+            node.methods["OPTIONS"] = node.methods[operation.method]
 
     def _not_found(self, method: str, path: str) -> ProblemError:
         detail = f"there is no resource {path}; see /openapi.json for the API, or /ui/ for the console"

@@ -105,7 +105,7 @@ export interface Room<State = any> {
   /** Saves an object that this client has returned or saved, or a value that was derived from `base`, which is such an
    * object. Throws `Outdated` if the room has changed since that object was loaded or last saved. The saved value is the next base.
    * Throws `MissingBase` for any other value, unless it fills an empty room or replaces the last save of a handle that has
-   * never loaded. Throws `TypeError` if the state contains a `Map` or `Set` with entries. */
+   * never loaded. Throws `TypeError` for a value that JSON would change, such as `NaN`, a promise or a `Map`. */
   save(state: State, options?: { base?: unknown }): Promise<void>;
 
   /** Overwrites the state. Throws `Outdated` after a rollback that this handle has not loaded, and `Refused`

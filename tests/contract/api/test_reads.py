@@ -103,7 +103,7 @@ async def test_head_reports_the_length_without_a_body(door, held):
 )
 async def test_conditional_read_returns_the_expected_status(door, held, headers, status):
     got, answered, body = await door.ask("GET", DATA, headers=headers)
-    assert (got, answered["Cache-Control"]) == (status, "no-cache")
+    assert (got, answered["Cache-Control"]) == (status, "no-cache" if status == 412 else "no-cache, no-transform")
     if status == 304:
         assert body == b""
         assert answered["ETag"] == '"7-7-12"'

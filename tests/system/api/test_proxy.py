@@ -11,9 +11,11 @@ from pathlib import Path
 
 import msgspec
 import pytest
+from click.testing import CliRunner
 
 import lastgood
 from lastgood_server.tools import certs
+from lastgood_server.tools.cli.main import cli
 from lastgood_server.tools.cli.states.watch_exec import FailoverClient, NoUsableNode, Refused, WatchOptions
 from lastgood_server.tools.local_config import HOST
 from tests.system.contract_client import PATIENCE_S, Client, send
@@ -81,15 +83,49 @@ def test_watch_exec_recognizes_a_problem_document_whatever_its_content_type(runn
             client.get_json("")
 
 
-def test_watch_exec_tries_the_next_endpoint_after_a_proxy_responds_with_404(running, tmp_path: Path) -> None:
+@pytest.mark.parametrize("path", ["/readyz", "/health", "/livez"])
+def test_health_check_accepts_options(running, path: str) -> None:
+    reply = send("OPTIONS", running.endpoints[0] + path, None, None, PATIENCE_S)
+    assert reply.status == 200 and reply.content
+
+
+def test_403_from_a_gateway_is_an_outage_that_the_error_names(running, tmp_path: Path) -> None:
+    with (
+        nginx(running.endpoints, tmp_path, directives="return 403;") as gateway,
+        lastgood.sync.connect(gateway, unreachable_s=0.2) as store,
+        pytest.raises(lastgood.Unavailable, match="403, from a proxy"),
+    ):
+        store.put("behind-gateway", {})
+
+
+def test_403_from_a_node_is_a_refusal_even_behind_a_proxy(running, tmp_path: Path) -> None:
+    directives = "proxy_set_header Origin http://elsewhere.example;"
+    with (
+        nginx(running.endpoints, tmp_path, directives=directives) as proxy,
+        lastgood.sync.connect(proxy) as store,
+        pytest.raises(lastgood.Forbidden),
+    ):
+        store.put("behind-gateway", {})
+
+
+def test_state_edit_reports_a_removed_etag(running, tmp_path: Path) -> None:
+    with nginx(running.endpoints, tmp_path, directives="proxy_hide_header ETag;") as proxy:
+        with lastgood.sync.connect(proxy) as store:
+            store.put("edited", {"gold": 1})
+        result = CliRunner().invoke(cli, ["state", "edit", "edited"], env={"LASTGOOD_ENDPOINTS": proxy})
+    assert result.exit_code == 1 and "no ETag" in result.output
+
+
+@pytest.mark.parametrize("status", [403, 404])
+def test_watch_exec_tries_the_next_endpoint_after_a_proxy_refuses(running, tmp_path: Path, status: int) -> None:
     def client(*endpoints: str) -> closing[FailoverClient]:
         return closing(
             FailoverClient(WatchOptions("watched", [], [*endpoints], None, None, PATIENCE_S, 1, False, False))
         )
 
     node = running.endpoints[0]
-    with nginx([node], tmp_path, directives="return 404;") as proxy:
-        with client(proxy) as only_proxy, pytest.raises(NoUsableNode, match="status 404 came from a proxy"):
+    with nginx([node], tmp_path, directives=f"return {status};") as proxy:
+        with client(proxy) as only_proxy, pytest.raises(NoUsableNode, match=f"status {status} came from a proxy"):
             only_proxy.get_json("")
         with client(proxy, node) as both, pytest.raises(Refused, match="watched"):
             both.get_json("")

@@ -245,7 +245,7 @@ var scenarios = map[string]func(){
 		_, err = room.Load(ctx, &initialized)
 		must(err)
 		must(room.Save(ctx, &initialized))
-		expect("the state", stored.state(), `{"Names":{"a":true},"new":1}`)
+		expect("the state", stored.state(), `{"new":1,"Names":{"a":true}}`)
 	},
 	"pointers-after-other-loads": func() {
 		const text = `[{"Gold":1,"z":1},{"Gold":2,"z":2}]`

@@ -303,6 +303,33 @@ const scenarios = {
     await report(() => room.save({ empty: new Map(), tags: Object.assign(new Set([1]), { toJSON: () => [1] }) }, { base }));
   },
 
+  async 'changing-values'() {
+    const refused = [
+      NaN, Infinity, new Number(NaN), new Date(NaN), Promise.resolve(1), { then() {} }, [1].values(), (async function* () {})(),
+      new ArrayBuffer(1), new Uint8Array(1), new Error('a'), Object.assign(new Error('a'), { code: 1 }), /a/, new WeakMap(),
+      new URLSearchParams('a=1'), new Blob(['a']), Symbol('a'), () => 1,
+    ];
+    for (const value of refused) {
+      for (const state of [value, [value], { nested: { value } }]) {
+        const error = await client.put(name, state).catch((error) => error);
+        if (!(error instanceof TypeError)) console.log('saved', state);
+      }
+    }
+    await printGold();
+    class Position { x = 1; move = () => {}; }
+    const converted = [new Position(), new Date(0), Temporal.Duration.from('PT5M'), Buffer.from('a'), Object.create(null), { a: undefined }, null];
+    await client.put(name, converted);
+    console.log(JSON.stringify(await client.get(name)) === JSON.stringify(converted));
+  },
+
+  async 'defaults-with-classes'() {
+    class Player { bag = []; }
+    for (const newPlayer of [new Player(), { bag: [], pet: new Player() }, { bag: [], cooldown: Temporal.Duration.from('PT5M') }]) {
+      (await client.get(`${name}-new`, newPlayer)).bag.push('sword');
+      console.log(newPlayer.bag.length);
+    }
+  },
+
   async 'outliving-task'() {
     const room = await client.room(name);
     for (const fails of [true, false]) {

@@ -129,6 +129,19 @@ func examples() {
 	expect(`[[{"id":1,"x":1},{"id":2,"x":2}],[]]`, `[[{"id":2,"x":2},{"id":3}],[]]`, func(a, _ *[]item) { *a = append((*a)[1:], item{ID: 3}) })
 }
 
+func leadingFields() {
+	for stored, expected := range map[string]string{
+		`{"$id":1,"$type":"a","gold":1,"x":1}`:           `{"$id":1,"$type":"a","gold":2,"x":1}`,
+		`{"$type":"a","gold":-1,"x":1}`:                  `{"$type":"a","x":1}`,
+		`{"$type":"a","hand":{"$type":"b","n":1},"x":1}`: `{"$type":"a","gold":1,"hand":{"$type":"b","n":1},"x":1}`,
+		`{"hand":{"$type":"b"}}`:                         `{"gold":1,"hand":{"$type":"b"}}`,
+	} {
+		if saved := trade("["+stored+",{}]", func(a, _ *player) { a.Gold++ }); saved != "["+expected+",{}]" {
+			fmt.Println(stored, "became", saved, "instead of", expected)
+		}
+	}
+}
+
 type unit struct {
 	Name string `json:",omitempty"`
 	X, Y int    `json:",omitempty"`
@@ -351,6 +364,7 @@ func main() {
 	savesWithoutLoadedStrings()
 	savesOfOtherTypes()
 	examples()
+	leadingFields()
 	replacedValues()
 	valuesWithoutIdentity()
 	editedSlices()

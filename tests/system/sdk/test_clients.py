@@ -333,6 +333,35 @@ def test_404_from_a_proxy_is_retried_and_leaves_the_outcome_unknown(do, meddler,
 
 
 @clients(*TODAY)
+def test_success_or_403_from_a_proxy_is_retried(do, meddler, room):
+    for reply in [
+        Reply(200, {}, b""),
+        Reply(200, {"content-type": "application/json"}, b"{}"),
+        Reply(204, {}, b""),
+        Reply(403, {}, b""),
+    ]:
+        for pattern in (LOAD, SAVE, "^GET /v1/watch", "^DELETE"):
+            meddler.once(pattern, lambda _, reply=reply: reply)
+    assert do("load earn watch delete") == ["1", "2", "2", "deleted"]
+    assert room.load().status == 404
+
+
+@clients(*TODAY)
+def test_missing_etag_is_reported_and_never_causes_an_unconditional_save(do, meddler, room):
+    def remove_etag(request):
+        reply = request.send()
+        assert "no-transform" in reply.headers["cache-control"]
+        del reply.headers["etag"]
+        return reply
+
+    meddler.once(LOAD, remove_etag)
+    (output,) = do("load")
+    assert "no ETag; a proxy" in output
+    meddler.once(SAVE, remove_etag)
+    assert do("load earn load") == ["1", "unknown", "2"]
+
+
+@clients(*TODAY)
 @pytest.mark.parametrize("content_type", ["application/json", "text/html"])
 def test_problem_document_is_recognized_whatever_its_content_type(do, meddler, room, content_type):
     problem = room.api.ask("GET", f"{room.path}-missing/state").content
@@ -848,6 +877,16 @@ def test_retried_delete_spares_a_recreated_room(scenario_command, rooms, meddler
 def test_delete_without_a_name_sends_no_request(scenario_command, meddler):
     assert run_scenario(scenario_command("no-name")) == (["TypeError", "default"], 0)
     assert [request.method for request in meddler.requests] == ["GET"]
+
+
+@scenarios_of(JAVASCRIPT)
+def test_javascript_saves_a_value_exactly_or_not_at_all(scenario_command):
+    assert run_scenario(scenario_command("changing-values")) == (["10", "true"], 0)
+
+
+@scenarios_of(JAVASCRIPT)
+def test_javascript_copies_a_default_that_has_no_equal_clone(scenario_command):
+    assert run_scenario(scenario_command("defaults-with-classes")) == (["0"] * 3, 0)
 
 
 @pytest.mark.slow

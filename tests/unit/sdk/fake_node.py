@@ -50,7 +50,7 @@ class FakeNode:
 
     async def _stream(self, request: web.Request) -> web.StreamResponse:
         if self.cluster.turn_away:
-            return web.Response(status=self.cluster.turn_away)
+            return web.Response(status=self.cluster.turn_away, headers={"Server": "lastgood"})
         ws = web.WebSocketResponse(max_msg_size=4 << 20, compress=False)
         if self.cluster.identity:
             told, *replaced = self.cluster.identity
@@ -141,7 +141,9 @@ class FakeNode:
 
     def _answer(self, status: int, body: Any) -> web.Response:
         kind = "application/json" if status < 400 else "application/problem+json"
-        return web.Response(status=status, body=json.dumps(body).encode(), content_type=kind)
+        return web.Response(
+            status=status, body=json.dumps(body).encode(), headers={"Content-Type": kind, "Server": "lastgood"}
+        )
 
     async def _events(self, request: web.Request) -> web.StreamResponse:
         response = web.StreamResponse(headers={"Content-Type": "text/event-stream"})

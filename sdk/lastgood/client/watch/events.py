@@ -169,7 +169,7 @@ async def _open_event_stream(
 
 async def _check_status(url: str, response: aiohttp.ClientResponse) -> None:
     """Raises ClientError for a failure that is worth retrying on another node, and LastgoodError for any other."""
-    if response.status == 200:
+    if response.status == 200 and response.content_type == "text/event-stream":
         return
     failure = HttpResponse(response.status, response.headers, await response.read())
     if failure.is_proxy_failure:
