@@ -4,14 +4,22 @@ A run backs up the current states, including the writes of an open update, becau
 is rolled back instead, a restore of that run brings its writes back, and nothing can roll them back again.
 """
 
-from collections.abc import Awaitable, Callable, Sequence
-from datetime import datetime
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
+from datetime import datetime, timedelta
 
 from msgspec import UNSET
+from msgspec.structs import replace
 
 import lastgood
+from lastgood.api.moments import BeforeUpdate
+from lastgood.api.requests import GetMoment
+from lastgood.client.files import in_parallel
 from lastgood.routes.key_layout import ROUTES_PREFIX
+from lastgood_server.node.log.commands import CLOCK_SKEW_MS_MAX
+from lastgood_server.tools.backups.cut import PARALLEL_SPACES
 from lastgood_server.tools.backups.documents import (
+    Backup,
     OpenUpdate,
     Run,
     directory_of,
@@ -49,9 +57,68 @@ def record_of(update: lastgood.Update) -> OpenUpdate:
 
 
 def _covers_scope(update: OpenUpdate, scope: Scope) -> bool:
-    if scope.prefix is not None:
-        return update.overlaps_prefix(scope.prefix)
-    return update.covers_any(scope.spaces)
+    return any(map(update.overlaps_prefix, scope.prefixes)) or bool(update.covered(scope.spaces))
+
+
+async def narrow_to_changes(
+    store: lastgood.Store,
+    scope: Scope,
+    updates: Sequence[OpenUpdate],
+    backups: Mapping[str, Backup],
+    infos: Mapping[str, lastgood.SpaceInfo],
+) -> list[OpenUpdate]:
+    """Reduces the updates to the spaces and keys in which the run may contain their writes or deletions."""
+    if not updates:
+        return []
+    deleted_names = {
+        space.name
+        for prefix in scope.prefixes
+        async for space in store.deleted_spaces(prefix)
+        if space.held_by is not None and space.name not in backups
+    }
+    narrowed_updates: list[OpenUpdate] = []
+    for update in updates:
+        names = update.covered(deleted_names) | await _changed_spaces(store, update, backups, infos)
+        keys = update.keys if await _may_have_changed_keys(store, update) else None
+        if names or keys is not None:
+            narrowed_updates.append(replace(update, prefix=None, spaces=sorted(names), keys=keys))
+    return narrowed_updates
+
+
+async def _changed_spaces(
+    store: lastgood.Store, update: OpenUpdate, backups: Mapping[str, Backup], infos: Mapping[str, lastgood.SpaceInfo]
+) -> set[str]:
+    """Returns the covered spaces whose backups are not known to hold a state from before the update."""
+    idle_before = datetime.fromisoformat(update.opened) - timedelta(milliseconds=CLOCK_SKEW_MS_MAX)
+
+    def is_idle(name: str) -> bool:  # This saves a request for each space that last changed long before the update.
+        info, backup = infos[name], backups[name]
+        is_current = (info.uid, info.lvc) == (backup.uid, backup.lvc)
+        return is_current and isinstance(info.changed, str) and datetime.fromisoformat(info.changed) < idle_before
+
+    names = {name for name in update.covered(backups) if not is_idle(name)}
+
+    # The clusters of a fleet know the update under other IDs. Its label may also select a later update, whose snapshot
+    # proves nothing about lower versions.
+    is_in_fleet = await store.fleet() is not None
+    moment = str(BeforeUpdate(update.label if is_in_fleet else str(update.id)))
+
+    async def compare_with_snapshot(name: str) -> None:
+        with suppress(lastgood.LastgoodError):  # For example, a space that the update has created has no snapshot.
+            before = await store.ask(GetMoment(space=name, at=moment))
+            backup = backups[name]
+            if backup.uid == before.uid and (backup.lvc == before.lvc if is_in_fleet else backup.lvc <= before.lvc):
+                names.remove(name)
+
+    await in_parallel(sorted(names), PARALLEL_SPACES, compare_with_snapshot)
+    return names
+
+
+async def _may_have_changed_keys(store: lastgood.Store, update: OpenUpdate) -> bool:
+    if update.keys is None:
+        return False
+    changes = await store.kv.history(update.keys, limit=1)
+    return not changes or datetime.fromisoformat(changes[0].at) >= datetime.fromisoformat(update.opened)
 
 
 async def runs_that_made(repository: Repository, backup_id: str) -> list[Run]:

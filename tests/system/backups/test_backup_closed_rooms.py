@@ -1,6 +1,7 @@
 """Hourly backups of a game whose rooms open and close: which backups remain, and what a run costs."""
 
 import asyncio
+import time
 from collections import Counter
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
@@ -11,6 +12,7 @@ import pytest
 
 import lastgood
 from lastgood_server.tools.backups import packing, pruning, repository
+from lastgood_server.tools.backups.objects import StorageFailed
 from lastgood_server.tools.cli.backups import backup_report, backup_run
 from tests.system.backed_up_game import Game
 from tests.system.users import User
@@ -176,6 +178,73 @@ def test_purge_counts_from_the_last_deletion_of_a_restored_room(game, is_closed_
     assert [backup.lvc for backup in game.backups() if backup.space == game.name(0)] == (
         [] if is_closed_again else before
     )
+
+
+@packed_or_not
+@pytest.mark.parametrize("history", ["new", "restored", "recreated", "alive"])
+def test_purge_covers_a_room_that_only_a_failed_run_has_seen(game, history, monkeypatch):
+    game.play(1, [1] if history in ("new", "alive") else [0, 1])
+    game.run_after(0)
+    if history in ("restored", "recreated"):
+        game.room(0).delete()
+    if history == "restored":
+        game.now -= timedelta(days=2)  # The cluster's clock must be ahead of the time of this deletion.
+        game.run_after(0)
+        game.user.run("space", "restore", game.name(0))
+        time.sleep(1)  # The IDs of backups have a resolution of one second.
+    game.user.run("put", game.name(0), "2")
+    game.room("broken").write(200_000, b"too large for a pack")
+
+    async def put_unless_broken(name, content, put=game.bucket.put):
+        if name.startswith(f"spaces/{game.name('broken')}/"):
+            raise StorageFailed("the bucket has refused the object")
+        await put(name, content)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(game.bucket, "put", put_unless_broken)
+        game.backup("run", "--prefix", game.prefix, code=1)
+    backups = game.lvcs(0)
+    if history != "alive":
+        game.room(0).delete()
+    game.run_after(72, "--purge-deleted", "1h")
+    assert game.lvcs(0) == backups
+    game.run_after(1, "--purge-deleted", "1h")
+    remaining = [backup.lvc for backup in game.backups() if backup.space == game.name(0)]
+    assert remaining == (backups if history == "alive" else [])
+    assert not [name for name in game.bucket.kept if name.startswith("failed/")]
+    game.backup("verify")
+
+
+@packed_or_not
+def test_each_schedule_keeps_its_runs_until_their_rules_are_replaced(game):
+    def run(turn, *options):
+        game.play(turn, [0])
+        game.now += timedelta(hours=1)
+        return game.backup("run", "--prefix", game.prefix, "--full-every", 1, *options)
+
+    for turn in range(1, 5):
+        run(turn, "--keep-last", 4)
+    for turn in range(5, 9):
+        output = run(turn, "--keep-last", 1)
+    assert game.lvcs(0) == [1, 2, 3, 4, 7, 8] and "kept 4 runs that only other" in output
+    run(9, "--keep-last", 4)
+    assert game.lvcs(0) == [2, 3, 4, 7, 8, 9]
+    run(10, "--keep-last", 3, "--replace-rules")
+    assert game.lvcs(0) == [8, 9, 10]
+    for turn in (11, 12):  # The runs 8 and 9 follow the new rules without the option too.
+        output = run(turn, "--keep-last", 3)
+    assert game.lvcs(0) == [10, 11, 12] and "other retention rules" not in output
+    game.backup("verify")
+
+
+def test_run_between_identical_runs_of_another_schedule_is_kept(game):
+    game.play(1, [0])
+    for rules in ([], ["--keep-daily", 30], []):
+        game.run_after(1, *rules)
+    for turn in (2, 3, 4):
+        game.play(turn, [0])
+        game.run_after(1)
+    assert game.lvcs(0) == [1, 3, 4]
 
 
 @packed_or_not

@@ -35,8 +35,8 @@ def test_open_update_is_named_with_the_last_run_before_it(user):
     good_run, bad_run = re.findall(r"^(\d{8}T\S+) .*--prefix", listing, re.MULTILINE)
     for output in (
         listing,
-        game.backup("restore", game.name(0), "--drill"),
-        game.backup("restore", "--all", "--drill"),
+        game.backup("restore", game.name(0), "--drill", code=1),
+        game.backup("restore", "--all", "--drill", code=1),
     ):
         warning = warnings_in(output)
         assert f"the update 'v2' (update {update_id}," in warning and bad_run in warning
@@ -50,15 +50,15 @@ def test_open_update_is_named_with_the_last_run_before_it(user):
     assert game.turns([0, 1]) == [1, 1]
 
 
-def test_run_warns_when_it_deletes_runs_with_other_rules(user):
+def test_run_warns_when_it_deletes_runs_that_were_made_without_rules(user):
     game = Game(user)
 
     def run(turn, *rules):
         game.play(turn, [0])
         return warnings_in(game.backup("run", "--prefix", game.prefix, *rules))
 
-    assert [run(turn, "--keep-last", 30) for turn in range(3)] == [""] * 3
-    assert "deleted 2 runs made with other retention rules (--keep-last 30)" in run(3, "--keep-last", 1)
+    assert [run(turn) for turn in range(3)] == [""] * 3
+    assert "deleted 2 runs made without retention rules" in run(3, "--keep-last", 1)
     assert "deleted 1 run made" in run(4, "--keep-last", 1)
     assert run(5, "--keep-last", 1) == ""
 

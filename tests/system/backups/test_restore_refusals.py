@@ -68,11 +68,11 @@ def test_backup_from_an_unconfirmed_update_needs_an_option(form, user):
 
     refusal = user.run(*restore, *selection, code=1)
     assert "'v2'" in refusal and f") in {name}. " in " ".join(refusal.split()) and name not in user.names()
-    assert "unconfirmed changes" in " ".join(user.run(*restore, *selection, "--drill").split())
+    assert "unconfirmed changes" in " ".join(user.run(*restore, *selection, "--drill", code=1).split())
     if form == "all":
-        user.run(*restore, "--all", *advice(refusal, r"use (--at \S+)\. To"))
+        user.run(*restore, "--all", *advice(refusal, r"use (--at \S+ --replace)"))
     else:
-        user.run(*restore, *advice(refusal, r"specify (\S+)\. To"))
+        user.run(*restore, *advice(refusal, r"specify (\S+)"))
     assert user.json("get", name) == {"balance": 17}
     user.run(*restore, *selection, "--replace", "--unconfirmed")
     assert user.json("get", name) == {"balance": -1}

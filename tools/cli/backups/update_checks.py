@@ -1,6 +1,6 @@
-"""Refuses restores that an update would undo, or that would make the writes of an unconfirmed update permanent."""
+"""Refuses restores that an open update would undo, and finds the writes of unconfirmed updates in a run."""
 
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable, Collection, Set
 from typing import NamedTuple
 
 import lastgood
@@ -9,8 +9,7 @@ from lastgood_server.cluster.sandbox.tasks import abbreviated_list
 from lastgood_server.tools.backups import open_updates
 from lastgood_server.tools.backups.documents import OpenUpdate, Run, rfc3339, time_of_id
 from lastgood_server.tools.backups.repository import Repository
-from lastgood_server.tools.cli.client import Failure
-from lastgood_server.tools.cli.output import shell_quote, warn
+from lastgood_server.tools.cli.output import shell_quote
 from lastgood_server.tools.cli.rollbacks.update import list_open_updates
 
 
@@ -24,7 +23,7 @@ class Targets(NamedTuple):
         return [
             update
             for update in updates
-            if update.covers_any(self.names)
+            if update.covered(self.names)
             or (update.keys is not None and self.writes_keys is not None and await self.writes_keys(update.keys))
         ]
 
@@ -51,40 +50,47 @@ async def require_no_update_of_new_space(store: lastgood.Store, name: str) -> No
         await require_no_open_update(cluster, Targets([name]), f"{name} was not restored")
 
 
-async def check_confirmed(
-    repository: Repository, run: Run, targets: Targets, *, space: str | None = None, allows_unconfirmed: bool
-) -> None:
-    """Raises Failure, or only warns, if a target was in an unconfirmed update during the run.
+class UnconfirmedChanges(NamedTuple):
+    """The targets of a restore that an unconfirmed update had changed, and a description for the user."""
 
-    `space` is set if the user has selected the backup of one space rather than a run.
-    """
+    names: Set[str] = frozenset()
+    key_prefixes: tuple[str, ...] = ()
+    message: str = ""
+
+
+async def find_unconfirmed_changes(
+    repository: Repository, run: Run, targets: Targets, *, is_whole_run: bool
+) -> UnconfirmedChanges:
+    """Returns the targets that an unconfirmed update had changed. `is_whole_run` is set if --at selects this run."""
     updates = await targets.covered_by(run.open_updates)
     if not updates:
-        return
+        return UnconfirmedChanges()
+    names = {name for update in updates for name in update.covered(targets.names)}
+    key_updates = await targets._replace(names=()).covered_by(updates)
+    key_prefixes = tuple(update.keys or "" for update in key_updates)
+    affected = targets._replace(names=names)
 
     async def is_alternative(other: Run) -> bool:
-        has_a_target = not targets.names or any(name in other.spaces for name in targets.names)
-        return has_a_target and not await targets.covered_by(other.open_updates)
+        has_a_target = not names or not names.isdisjoint(other.spaces)
+        return has_a_target and not await affected.covered_by(other.open_updates)
 
     confirmed_run = await open_updates.newest_run(repository, run.space, is_alternative)
-    if confirmed_run is None:
-        advice = "The repository has no such backup without an unconfirmed update"
-    elif space is None:
-        advice = f"To return all spaces to the newest run without one, use --at {rfc3339(time_of_id(confirmed_run.id))}"
-    elif (backup_id := confirmed_run.spaces[space].backup) != run.spaces[space].backup:
-        advice = f"For the newest backup without one, specify {shell_quote(f'{space}@{backup_id}')}"
-    else:
-        return  # The space had the same content outside the update.
-    names = sorted(name for name in targets.names if any(update.covers_any([name]) for update in updates))
-    scope = f" in {abbreviated_list(names)}" if names else ""
-    described_updates = " and ".join(map(open_updates.describe, updates))
+    advice = []
+    if confirmed_run is not None:
+        confirmed_ids = {name: confirmed_run.spaces[name].backup for name in names & confirmed_run.spaces.keys()}
+        # These spaces had the same content outside the update.
+        names -= {name for name in confirmed_ids.keys() & run.spaces if run.spaces[name].backup == confirmed_ids[name]}
+        if example := min(names & confirmed_ids.keys(), default=None):
+            reference = shell_quote(f"{example}@{confirmed_ids[example]}")
+            advice.append(f"For the newest backup of {example} without such changes, specify {reference}")
+        if is_whole_run:
+            time_text = rfc3339(time_of_id(confirmed_run.id))
+            advice.append(f"To return everything to the newest run without them, use --at {time_text} --replace")
+    subjects = [*sorted(names), *(f"the keys under {prefix}" for prefix in key_prefixes)]
+    if not subjects:
+        return UnconfirmedChanges()
     message = (
-        f"run {run.id} contains the unconfirmed changes of {described_updates}{scope}. "
-        f"A restore makes them permanent, even if they were rolled back after the run. {advice}"
+        f"run {run.id} contains the unconfirmed changes of {' and '.join(map(open_updates.describe, updates))} in "
+        f"{abbreviated_list(subjects)}. A restore makes them permanent, even if they were rolled back after the run"
     )
-    if not allows_unconfirmed:
-        raise Failure(
-            f"nothing was restored: {message}. To keep the newer data instead, add --unconfirmed; if the update was "
-            "not confirmed later, you can then restore only its spaces from an earlier run"
-        )
-    warn(message)
+    return UnconfirmedChanges(names, key_prefixes, ". ".join([message, *advice]))

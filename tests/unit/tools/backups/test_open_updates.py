@@ -5,7 +5,7 @@ from lastgood_server.tools.backups.documents import Owner
 from lastgood_server.tools.backups.open_updates import describe, unconfirmed_during_run
 from lastgood_server.tools.backups.runs import Scope
 
-ROOMS = Scope(Owner("games", "key"), "room-", ())
+ROOMS = Scope(Owner("games", "key"), ("room-",), ())
 OPENED = "2027-01-01T10:00:00.000Z"
 
 

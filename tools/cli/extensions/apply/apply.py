@@ -226,7 +226,7 @@ async def _plan_changes(
     Route changes that require a release are executed through `run_release`.
     """
     # `Scope` is used only to fetch the metadata of the named spaces, so it needs no cluster identity (`Owner`).
-    infos = await Scope(Owner("", ""), None, list(desired.spaces)).infos(store)
+    infos = await Scope(Owner("", ""), (), list(desired.spaces)).infos(store)
     changes = []
     for name, space in desired.spaces.items():
         info = infos.get(name)

@@ -22,7 +22,8 @@ def subprocess_options(client: Client, values_by_name: Mapping[str, Any]) -> lis
     arguments = []
     for name, value in options.items():
         flag = f"--{name.replace('_', '-')}"
-        arguments.append(flag if value is True else f"{flag}={value}")
+        elements = value if isinstance(value, list) else [value]
+        arguments += [flag if element is True else f"{flag}={element}" for element in elements]
     if client.out.as_json:
         arguments.append("--json")
     return [*arguments, "--"]
