@@ -49,7 +49,9 @@ def reversed_canaries(raw: bytes | memoryview) -> bytes | memoryview:
     for operation in command.operations:
         if isinstance(operation, Tx) and (operation.tx_id or "").startswith(CANARY):
             operation.writes = [(offset, memoryview(bytes(block)[::-1])) for offset, block in operation.writes]
-    return encode_command(command.operations, stamp_ms=command.stamp_ms, wall_ms=command.wall_ms)
+    return encode_command(
+        command.operations, stamp_ms=command.stamp_ms, wall_ms=command.wall_ms, is_disk_full=command.is_disk_full
+    )
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

@@ -52,7 +52,9 @@ def _zero_marked_writes(raw: bytes | memoryview) -> bytes | memoryview:
     for operation in command.operations:
         if isinstance(operation, Tx) and (operation.tx_id or "").startswith(DIVERGING_TX_PREFIX):
             operation.writes = [(offset, memoryview(bytes(len(block)))) for offset, block in operation.writes]
-    return encode_command(command.operations, stamp_ms=command.stamp_ms, wall_ms=command.wall_ms)
+    return encode_command(
+        command.operations, stamp_ms=command.stamp_ms, wall_ms=command.wall_ms, is_disk_full=command.is_disk_full
+    )
 
 
 def wrong_page(patches: Patches) -> None:

@@ -63,8 +63,8 @@ class KeyReader(Reader):
         """Returns whether this cluster belongs to a fleet, as shown by a valid cluster map in the key `fleet/map`."""
         return has_fleet_map(self.registry.kv)
 
-    def find_open_release(self, prefix: str) -> UpdateInfo | None:
-        """Returns the open release whose keys overlap `prefix`.
+    def find_open_release(self, prefix: str, *, exact: bool = False) -> UpdateInfo | None:
+        """Returns the open release whose keys overlap `prefix`. With `exact`, that is one key.
 
         An update is considered only if it has a *holder*, a process that keeps it open. That process advances the
         release automatically, and would not notice if another client changed these keys.
@@ -72,7 +72,7 @@ class KeyReader(Reader):
         for update in self.registry.updates.open.values():
             if isinstance(update.keys, CoveredKeys) and update.holder is not UNSET:
                 release_prefix = update.keys.prefix
-                overlaps = release_prefix.startswith(prefix) or prefix.startswith(release_prefix)
+                overlaps = prefix.startswith(release_prefix) or (not exact and release_prefix.startswith(prefix))
                 if release_prefix.startswith(ROUTE_KEY_PREFIX) and overlaps:
                     return update
         return None
@@ -83,15 +83,17 @@ class KeyReader(Reader):
         """Finds the newest changes under a prefix, each with its resulting row. With `exact`, `prefix` is one key."""
         return find_key_changes(self.registry.kv, prefix, limit, exact=exact)
 
-    def find_index_at_time_in_slices(self, prefix: str, at_ms: int) -> Iterator[int | Refusal | None]:
+    def find_index_at_time_in_slices(self, prefix: str, at_ms: int, *, exact: bool) -> Iterator[int | Refusal | None]:
         """Finds the index of the last change before a time."""
-        return find_key_index_at_time(self.registry, prefix, at_ms)
+        return find_key_index_at_time(self.registry, prefix, at_ms, exact=exact)
 
-    def find_old_rows_in_slices(self, prefix: str, index: int, *, undo: bool) -> Iterator[OldRows | Refusal | None]:
+    def find_old_rows_in_slices(
+        self, prefix: str, index: int, *, undo: bool, exact: bool
+    ) -> Iterator[OldRows | Refusal | None]:
         """Finds the rows that a rollback of the prefix to `index` would restore.
 
         With `undo`, only the single change with that index is reversed, so the result is the rows that it replaced.
         """
         if undo:
-            return find_rows_before_change(self.registry, prefix, index)
-        return find_rows_at_index(self.registry, prefix, index)
+            return find_rows_before_change(self.registry, prefix, index, exact=exact)
+        return find_rows_at_index(self.registry, prefix, index, exact=exact)

@@ -8,7 +8,7 @@ the event loop may run other tasks. `catalogue.moment` holds the log index and t
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from lastgood_server.node.log.commands import KvOp, KvStep, RollbackKvOp
+from lastgood_server.node.log.commands import KvOp, KvStep, RollbackKeyOp, RollbackKvOp, UndoKeyOp
 from lastgood_server.node.log.levels import ROUTE_ROLLBACK_FENCING
 from lastgood_server.node.log.results import CoveredKeys, KvRolledBack, Refusal, Result, UpdateInfo
 from lastgood_server.node.state.registry import Registry
@@ -63,6 +63,8 @@ class KeyChanges:
                     "keys": result.keys,
                     "reason": operation.reason,
                 }
+                if isinstance(operation, RollbackKeyOp | UndoKeyOp):
+                    body["key"] = operation.prefix
                 registry.events.add(entry.index, "kv.rollback", "", entry.wall_ms, body)
             yield result
         emit_route_events(registry, entry, since_seq, operation.reason)

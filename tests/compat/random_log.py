@@ -94,6 +94,7 @@ class RandomLog:
             7: [self.write_jointly, self.write_jointly],
             8: [self.put, self.put, self.delete_and_put],
             9: [self.temporary_snapshots, self.choose_baseline, self.add_during_update],
+            14: [self.rollback_one_key],
         }  # fmt: skip
 
     def fill(self, entries: int) -> Replay:
@@ -436,6 +437,11 @@ class RandomLog:
     def undo_keys(self) -> ops.LogOperation:
         index = max(1, self.registry.kv.meta.newest - self.rng.choice((0, 0, self.rng.randrange(60))))
         return ops.UndoKvOp(self.rng.choice(("", "k/", "route/")), index, self.caller())
+
+    def rollback_one_key(self) -> ops.LogOperation:
+        index = max(1, self.registry.kv.meta.newest - self.rng.randrange(10))
+        key = self.rng.choice(("k", *sorted(self.registry.kv.rows)))
+        return self.rng.choice((ops.RollbackKeyOp, ops.UndoKeyOp))(key, index, self.caller())
 
     # ------------------------------------------------------------ operations of level 5
 

@@ -172,6 +172,7 @@ class Truth:
         touched: Counter[str] = Counter()
         self._expected, self._deleted = {}, set()
         implied = len(self.implied)
+        self.updates.is_disk_full = command.is_disk_full
         self.updates.count_downtime(command)
         self.updates.expire(index, machine)
         touched.update(self._touched)

@@ -63,6 +63,7 @@ class UpdatesTruth:
 
     def __init__(self, truth: Truth) -> None:
         self._truth = truth
+        self.is_disk_full = False  # according to the current entry
         self.known: dict[int, UpdateTruth] = {}
         self.labels: set[str] = set()
         self.open: dict[int, UpdateTruth] = {}
@@ -236,7 +237,7 @@ class UpdatesTruth:
 
     def _go_back(self, index: int, update: UpdateTruth, info: UpdateInfo) -> None:
         """Rolls all spaces of the update back, each into a new epoch of its own or all into the same. Spaces created
-        meanwhile are deleted, and deleted ones are restored."""
+        meanwhile are deleted unless a disk is full, and deleted ones are restored."""
         truth, epoch = self._truth, info.epoch or 0
         made = [one for one in truth.living.values() if update.covers(one.name) and one.uid not in update.spaces]
         if len(made) != (info.made or 0):
@@ -255,7 +256,7 @@ class UpdatesTruth:
                 truth.fence(index, space, lvc, epoch)
             else:
                 self._bad(index, f"update {update.id} is {info.state}, and {space.name} did not go back: {info}")
-        for space in made:
+        for space in () if self.is_disk_full else made:
             truth.many.set_aside(space)
         self._close(update, info.state)
 

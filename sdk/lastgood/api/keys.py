@@ -233,18 +233,32 @@ class ListKeyChanges(Question, kw_only=True):
     reach="named",
 )
 class PostKeysRollback(Accountable, kw_only=True):
-    """Rolls back all keys with a prefix atomically.
+    """Rolls back one key, or all keys with a prefix atomically.
 
-    prefix: Key prefix; empty for all keys.
+    prefix: Key prefix; empty for all keys. Specify either this or `key`.
+    key: The one key to roll back. The request fails if no key has had this name, but longer ones have changed.
     index: Restore the state immediately after this `index` from a response or change. Specify either this or `at`.
     at: An RFC 3339 timestamp, or a relative time such as `10m ago`.
     dry_run: Report what would change without changing anything.
     undo: Undo only the change at `index`, restoring the previous values of its keys.
     """
 
-    prefix: KeyPrefix
+    prefix: KeyPrefix | UnsetType = UNSET
+    key: KeyName | UnsetType = UNSET
     index: Positive | None = None
     reason: Reason | None = None
     at: Moment | UnsetType = UNSET
     dry_run: bool = False
     undo: bool = False
+
+    @property
+    def is_exact(self) -> bool:
+        return self.key is not UNSET
+
+    @property
+    def key_or_prefix(self) -> str:
+        return self.key or self.prefix or ""
+
+    def overlaps(self, prefix: str) -> bool:
+        """Returns whether the request may select a key with this prefix."""
+        return self.key_or_prefix.startswith(prefix) or (not self.is_exact and prefix.startswith(self.key_or_prefix))

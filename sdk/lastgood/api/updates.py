@@ -84,7 +84,8 @@ class Update(Struct, frozen=True):
     prefix: Name prefix of the spaces covered. Absent if the spaces were listed by name.
     count: Number of its spaces, if there are more than 1,024. Then `spaces` is empty.
     touched: Number of spaces changed since the update was opened. Absent if the spaces were listed by name.
-    made: Number of spaces created under `prefix` since the update was opened. They are deleted if it is rolled back.
+    made: Number of spaces created under `prefix` since the update was opened. Its rollback deletes them, unless a
+        disk is full.
     epoch: Epoch of the spaces after the rollback, if `spaces` is empty.
     reason: Reason for the rollback. An open update that was extended by the maximum deadline reports `waits for a
         decision`.

@@ -133,32 +133,6 @@ def test_token_prefix_needs_a_separator(user: User) -> None:
     assert "spaces=shop-1 " in user.run(*command, "shop-1", "--open-ended")
 
 
-@pytest.mark.parametrize("old_value", [b"it's 1", b"", None])
-def test_rollback_of_one_key_does_not_change_a_longer_one(user: User, store: Store, old_value: bytes | None) -> None:
-    store.kv.put("cfg/limit_max", "8")
-    if old_value is not None:
-        store.kv.put("cfg/limit", old_value)
-    command = "kv", "rollback", "cfg/limit", "--to", store.kv.list("").index
-
-    def values() -> list[bytes | None]:
-        return [entry and entry.value for entry in map(store.kv.get, ["cfg/limit", "cfg/limit_max"])]
-
-    store.kv.put("cfg/limit", "2")
-    user.run(*command)
-    assert values() == [old_value, b"8"]
-    store.kv.put("cfg/limit", "2")
-    store.kv.put("cfg/limit_max", "9")
-    refusal = user.run(*command, code=1)
-    assert "also change cfg/limit_max" in refusal and "--recurse" in refusal and values() == [b"2", b"9"]
-    assert user.run(*command, "--dry-run", code=1) == refusal
-    user.run(*suggested(refusal)[0])
-    assert values() == [old_value, b"9"]
-    output = user.run(*command, "--recurse")
-    assert values() == [old_value, b"8"]
-    user.run(*shlex.split(output.partition("undo it: lastgood ")[2]))
-    assert values() == [old_value, b"9"]
-
-
 @pytest.mark.parametrize("is_terminal", [False, True])
 def test_undo_of_a_cleanup_restores_only_its_own_spaces(
     user: User, store: Store, monkeypatch: pytest.MonkeyPatch, is_terminal: bool

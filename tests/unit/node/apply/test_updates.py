@@ -19,6 +19,7 @@ from lastgood_server.node.log.commands import (
     OpenHeldUpdateOp,
     OpenUpdateOp,
     PinSnapshotOp,
+    PurgeOp,
     RollbackOp,
     TakeSnapshotsOp,
     Tick,
@@ -195,6 +196,26 @@ def test_prefix_update_covers_all_matching_spaces(rig: Rig) -> None:
         rig.machine.update_reader.get_or_refuse(info.id, None)
     ] and not rig.machine.update_reader.list_newest("other")
     assert rig.one(ConfirmUpdateOp(info.id, "other")).code == "not_found"
+
+
+@pytest.mark.parametrize("listed_max", [1, 1024])
+@pytest.mark.parametrize("ending", ["aborted", "expired"])
+def test_rollback_on_a_full_disk_keeps_the_newer_spaces(ending: str, listed_max: int) -> None:
+    rig = Rig(limits=StateLimits(update_spaces_max=listed_max))
+    for name in ("room-1", "room-2"):
+        rig.one(CreateSpaceOp(name))
+        write(rig, name, b"good")
+    update = rig.one(OpenUpdateOp(label="v2", deadline_ms=DEADLINE_MS, prefix="room-"))
+    rig.one(CreateSpaceOp("room-3"))
+    for name in ("room-1", "room-3"):
+        write(rig, name, b"next")
+    rig.now_ms += DEADLINE_MS if ending == "expired" else 0
+    operation = Tick() if ending == "expired" else AbortUpdateOp(update.id)
+    rig.apply_raw(encode_command([operation, PurgeOp()], stamp_ms=rig.now_ms, wall_ms=rig.now_ms, is_disk_full=True))
+    ended = rig.machine.update_reader.find(update.id)
+    assert ended.state == ending and "kept" in ended.notice and "'room-3'" in ended.notice
+    assert (rig.bytes_of("room-1"), rig.bytes_of("room-3")) == (b"good", b"next")
+    assert rig.one(DeleteSpaceOp("room-3")) == NoResult()
 
 
 def test_extended_update_rolls_back_all_of_its_spaces(rig: Rig) -> None:

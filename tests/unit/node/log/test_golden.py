@@ -57,6 +57,7 @@ from lastgood_server.node.log.commands import (
     ReplaceSpacesOp,
     RestoreClusterOp,
     RestoreSpaceOp,
+    RollbackKeyOp,
     RollbackKvOp,
     RollbackOp,
     RollbackSpacesOp,
@@ -68,6 +69,7 @@ from lastgood_server.node.log.commands import (
     TakeSnapshotsOp,
     Tick,
     Tx,
+    UndoKeyOp,
     UndoKvOp,
     WithCaller,
     configuration_of,
@@ -315,6 +317,13 @@ def test_key_undo_encoding_is_stable():
     assert decode_command(raw).operations == operations
 
 
+def test_encoding_of_single_key_rollbacks_and_of_the_full_disk_flag_is_stable():
+    operations = [RollbackKeyOp("a", 7, WithCaller("ci"), "why"), UndoKeyOp("a", 7)]
+    raw = encode_command(operations, stamp_ms=1, wall_ms=2, is_disk_full=True)
+    assert_golden(GOLDEN / "command-kv-key.bin", raw, level=14)
+    assert (decode_command(raw).operations, decode_command(raw).is_disk_full) == (operations, True)
+
+
 def test_caller_encoding_is_stable():
     operations = [
         RollbackOp("a", "@v1", ident=WithCaller("operators", Key("k", b"\x07" * 16))),
@@ -351,7 +360,7 @@ def test_configuration_encoding_is_stable():
     assert raw[1] == 1, "consensus finds it by its header"
     assert decode_command(raw).operations == [configure] and configuration_of(raw) == configure
     assert configuration_of(every_operation()) is None
-    for flags in (0, 2, 3):
+    for flags in (0, 2, 3, 4, 5):
         with pytest.raises(BadCommand):
             decode_command(raw[:1] + bytes([flags]) + raw[2:])
     with pytest.raises(BadCommand):  # it stands alone
