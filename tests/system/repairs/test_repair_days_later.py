@@ -161,12 +161,12 @@ def test_thinned_steps_are_marked_or_skipped(started, python_with, tmp_path):
         within_a_minute = [store.space("room-small").moment(f"lvc:{lvc}").at for lvc in (4, 7)]
         incident.pass_weekend(store, sizes)
         until(is_thinned, timeout_s=90)
-        assert [*user.json(*repair, "--exact-steps", code=1)["left"]] == [*sizes]
+        assert [*user.json(*repair, "--steps", code=1)["left"]] == [*sizes]
         brief = *repair[:4], "--since", within_a_minute[0], "--until", within_a_minute[1], "--or-before", "--dry-run"
         assert [*user.json(*brief, *repair[-2:], "--exact-steps", code=1)["left"]] == [*sizes]
         assert "--or-before used an earlier state" in user.run(*brief, "--run", "cat")
         for options in (["--dry-run"], []):
-            output = user.run(*repair, "--steps", *options)
+            output = user.run(*repair, "--steps", "--or-before", *options)
             assert "2 WITH MISSING STEPS" in output and "warning: STEPS ARE MISSING" in output
         assert all(store.space(name).load()["is_marked"] for name in sizes)
 

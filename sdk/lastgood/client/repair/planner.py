@@ -24,6 +24,7 @@ from lastgood.client.repair.step_sample import StepSample
 from lastgood.client.repair.typed import TypedFunction
 from lastgood.client.repair.versions import find_rollback_targets
 from lastgood.client.repair.window import RepairOptions, RepairWindow, VersionSpan
+from lastgood.encoding.fields.migration_count import decode_migration_count, migration_count_of, migration_counts_differ
 from lastgood.encoding.frame import Memento
 
 
@@ -42,7 +43,7 @@ class RepairPlanner:
         return self.options.steps or self.options.exact_steps
 
     async def plan_space(self, space: RepairHandle, info: SpaceInfo) -> ChangePlan | None:
-        """Returns None if the space did not change within the window."""
+        """Returns None if the window does not select the space."""
         span = await self._find_span(space, info)
         if self.window.may_miss_predecessors(info):
             self.caveats.unknown_predecessors.add(space.name)
@@ -50,7 +51,7 @@ class RepairPlanner:
             self.caveats.approximate.add(space.name)
             if self._wants_steps:
                 self._record_thinning(space.name)
-        if not span.has_changed:
+        if not self.window.selects(span):
             return None
         sizes = [version.size for version in (span.before, span.after, *span.predecessors) if version is not None]
         await self.concurrency.reserve(space.name, max([info.size, *sizes]))
@@ -111,8 +112,11 @@ class RepairPlanner:
 
     def _record_thinning(self, name: str) -> None:
         self.caveats.thinned.add(name)
+        reason = "its history has been thinned, so steps are missing"
         if self.options.exact_steps:
-            raise Leave("its history has been thinned, so steps are missing")
+            raise Leave(reason)
+        if not self.options.or_before:
+            raise Leave(f"{reason} (--or-before uses the retained ones)")
 
     def _prepare_transform(self, history: SpaceHistory, *, after_is_now: bool) -> Transform:
         """Returns a function that runs the user's code on a current state. All calls share the decoded history."""
@@ -132,10 +136,28 @@ class RepairPlanner:
                     error.add_note(f"the steps contained only these fields: {history.sample.fields}")
                 raise
             if new is not None:
-                self.caveats.record_if_across_migration(history.space, now, *states)
+                self._check_migrations(history, states, now, new)
             return new
 
         return transform
+
+    def _check_migrations(
+        self, history: SpaceHistory, states: list[SavedState | None], now: SavedState, new: Memento
+    ) -> None:
+        """Raises Leave if the new state may contain values from the other side of a migration."""
+        count = migration_count_of(now.value)
+        past_counts = [migration_count_of(state.value) for state in states if state is not None]
+        if states[0] is None:  # the space is new, so its first step takes the place of `before`
+            past_counts += [migration_count_of(state) for state in history.first_step_values()]
+        if not migration_counts_differ(count, *past_counts):
+            return
+        sets_count = migration_counts_differ(count, decode_migration_count(new))
+        if not sets_count and not self.options.across_migrations:
+            raise Leave(
+                "migrations_applied has changed since, so the old values may not fit (--across-migrations repairs it, "
+                "if the script converts them or does not use them)"
+            )
+        self.caveats.across_migration.add(history.space)
 
 
 async def _repair_as_json(
