@@ -28,11 +28,10 @@ from lastgood_server.node.rollback.resolve import (
 )
 from lastgood_server.node.snapshots.labels import find_update_snapshot, unknown_snapshot
 from lastgood_server.node.state.space import denoted_by_label
-from lastgood_server.node.state.space_cache import SpaceMetadata
+from lastgood_server.node.state.space_cache import DeletedName, SpaceMetadata
 from lastgood_server.node.tables.bulk import BulkSnapshot
 
 DELETIONS_PER_SLICE: Final = 1_024
-DELETED_REASON: Final = "the space has been deleted since, and can still be restored"
 
 # A snapshot, the current state, the history, the reason why the state is unreadable, or None if there was no space.
 type _Location = SnapshotInfo | Literal[NoTargetReason.UNCHANGED] | InHistory | str | None
@@ -112,19 +111,16 @@ class PastSpaces:
     ) -> SmallSpace | PinnedVersion | InHistory | Refusal | None:
         """Pins the state that a name had at the moment. Returns None if none of the spaces `uids` existed then."""
         registry = self._reader.registry
-        location = self._locate(uids, moment)
-        if isinstance(location, SnapshotInfo):
-            state_and_root = read_small_snapshot(registry, name, str(location.id))
-            return state_and_root[0] if state_and_root else pin_snapshot(registry, name, str(location.id))
-        if isinstance(location, NoTargetReason):
-            return read_small(registry, name) or pin_live(registry, name, freeze=True)
-        return Refusal("not_found", location) if isinstance(location, str) else location
-
-    def _locate(self, uids: list[int], moment: ListingMoment) -> _Location:
-        for uid in uids:
-            space = self._reader.registry.metadata_of(uid)
-            if space is not None and (location := self._locate_space(space, moment)) is not None:
-                return location if space.gone is None else DELETED_REASON
+        for space in filter(None, map(registry.metadata_of, uids)):
+            if (location := self._locate_space(space, moment)) is None:
+                continue
+            key = name if space.gone is None else DeletedName(name, space.uid)
+            if isinstance(location, SnapshotInfo):
+                state_and_root = read_small_snapshot(registry, key, str(location.id))
+                return state_and_root[0] if state_and_root else pin_snapshot(registry, key, str(location.id))
+            if isinstance(location, NoTargetReason):
+                return read_small(registry, key) or pin_live(registry, key, freeze=True)
+            return Refusal("not_found", location) if isinstance(location, str) else location
         return None
 
     def _locate_space(self, space: SpaceMetadata, moment: ListingMoment) -> _Location:
@@ -132,9 +128,11 @@ class PastSpaces:
         if moment.kind is MomentKind.ENTRY and (target := self._bulk_target(moment.log_index)) is not None:
             return self._locate_in_bulk_snapshot(space, target)
         log_time = registry.clock.position_at(moment.at_ms)
+        if space.gone is not None and not existed_at(space, log_time):
+            return None  # any snapshot that it has with this label belongs to another moment
         if self._label.startswith(UPDATE_TARGET_PREFIX):
             return self._locate_before_update(space, moment)
-        if moment.kind is not MomentKind.TIME and space.gone is None:
+        if moment.kind is not MomentKind.TIME:
             oldest_index = moment.log_index if moment.kind is MomentKind.ENTRY else 0
             for info in reversed(self._labelled_snapshots(space.uid)):
                 if oldest_index <= info.index <= moment.log_index:
@@ -149,15 +147,13 @@ class PastSpaces:
     def _locate_before_update(self, space: SpaceMetadata, moment: ListingMoment) -> _Location:
         registry = self._reader.registry
         update = self._label.removeprefix(UPDATE_TARGET_PREFIX)
-        reason = DELETED_REASON
-        if space.gone is None:
-            snapshot = find_update_snapshot(registry, resolved(registry, registry.by_uid[space.uid]), update)
-            if isinstance(snapshot, Refusal):
-                reason = snapshot.detail
-            elif snapshot.facts.index > moment.log_index:
-                reason = f"another update {update!r} began during the listing"
-            else:
-                return snapshot.facts
+        snapshot = find_update_snapshot(registry, resolved(registry, registry.by_uid[space.uid]), update)
+        if isinstance(snapshot, Refusal):
+            reason = snapshot.detail
+        elif snapshot.facts.index > moment.log_index:
+            reason = f"another update {update!r} began during the listing"
+        else:
+            return snapshot.facts
         return reason if existed_at(space, registry.clock.position_at(moment.at_ms)) else None
 
     def _bulk_target(self, index: int) -> BulkTarget | None:

@@ -1,8 +1,8 @@
 """Detects that a prefix may miss spaces whose names `space_name` has shortened.
 
 A shortened name keeps only the beginning of its key, so a longer prefix cannot select it. Whether its key has that
-prefix is unknown, so a deletion or a rollback is refused, and other requests get a warning. Nodes and the SDK both use
-this check.
+prefix is unknown, so a deletion, rollback or repair is refused, a listing fails at its end, and other requests get a
+warning. Nodes and the SDK both use this check.
 """
 
 import logging
@@ -76,13 +76,19 @@ def shortened_names_refusal(prefix: str, names: Iterable[str]) -> str | None:
     )
 
 
-async def refuse_shortened_names(cluster: RequestSender, prefix: str) -> None:
-    """Raises Conflict if the prefix may miss shortened names."""
+async def find_missed_names(cluster: RequestSender, prefix: str) -> list[str]:
+    """Returns the first few shortened names that may belong to the prefix, although it does not select them."""
     if (start := shortened_prefix(prefix)) is not None:
         with suppress(Forbidden):  # the token has no access to such spaces
             spaces = await cluster.ask(requests.ListSpaces(prefix=start, limit=LISTED_NAMES_MAX + 1))
-            if refusal := shortened_names_refusal(prefix, (space.name for space in spaces)):
-                raise Conflict(refusal)
+            return [space.name for space in spaces if not space.name.startswith(prefix)]
+    return []
+
+
+async def refuse_shortened_names(cluster: RequestSender, prefix: str) -> None:
+    """Raises Conflict if the prefix may miss shortened names."""
+    if refusal := shortened_names_refusal(prefix, await find_missed_names(cluster, prefix)):
+        raise Conflict(refusal)
 
 
 class ShortenedNameCheck:

@@ -162,3 +162,43 @@ def test_typed_listing_fails_after_its_last_item(store: Store) -> None:
     with pytest.raises(lastgood.Incomplete, match=f"{prefix}a: ") as raised:
         next(listing)
     assert [*raised.value.result] == [f"{prefix}a"]
+
+
+def test_typed_listing_fails_for_a_corrupt_state_but_not_for_other_content(store: Store) -> None:
+    prefix = damaged_rooms(store)
+    store.space(f"{prefix}bytes", create=True).write(0, b"not a state")
+    store.snapshot_many(prefix=prefix, label="later")
+    for at in (None, "later"):
+        assert len(list(store.states(prefix, type=dict, at=at))) == 2
+    room = store.space(f"{prefix}a")
+    room.write(room.read().index(b"gold"), b"\xc1" * 5)
+    with pytest.raises(lastgood.Incomplete, match=f"{prefix}a: "):
+        list(store.states(prefix, type=dict))
+
+
+def test_listing_fails_if_its_prefix_may_miss_a_shortened_name(user: User, store: Store, api: Client) -> None:
+    prefix = "e" * 100
+    store.put(f"{prefix}a", 1)
+    store.snapshot_many(prefix=prefix, label="good")
+    commands = [("list", prefix), ("space", "list", "--prefix", prefix), ("snapshot", "list", "--prefix", prefix)]
+    listings = store.states, store.spaces, store.snapshots
+    for command, listing in zip(commands, listings, strict=True):
+        user.run(*command)
+        assert len(list(listing(prefix))) == 1
+
+    shortened = lastgood.space_name(prefix + "b" * 40)
+    store.put(shortened, 2)
+    for command, listing in zip(commands, listings, strict=True):
+        output = user.run(*command, code=1)
+        assert f"{prefix}a" in output and shortened in output
+        items = listing(prefix)
+        next(items)
+        with pytest.raises(lastgood.Incomplete) as raised:
+            next(items)
+        assert [*raised.value.result] == [shortened]
+    assert "shortened" in api.ask("GET", f"/v1/states?prefix={prefix}").headers["x-lastgood-warning"]
+    with pytest.raises(lastgood.Conflict, match=shortened):
+        store.repair("long", restore_gold, prefix=prefix, since="good")
+    with pytest.raises(lastgood.Conflict, match=shortened):
+        store.rollback(prefix=prefix, to="0s ago", group_size=1)
+    assert len(list(store.states(prefix[:94]))) == 2

@@ -152,6 +152,21 @@ def test_spaces_are_reported_if_their_repair_was_undone_within_the_period(user: 
     assert [row.state["gold"] for row in store.states("vault-")] == [7, 100, -100]
 
 
+def test_space_is_reported_without_a_period_if_its_repair_was_undone(user: User, store: Store) -> None:
+    with lastgood.sync.connect(user.endpoints, program="game 3") as faulty_store:
+        faulty_store.put("safe-unrelated", {"gold": 100})
+        store.put("safe-1", {"gold": 100})
+        faulty_store.put("safe-1", {"gold": -100})
+    store.put("safe-unrelated", {"gold": -100})
+    store.repair("safes", lambda _: {"gold": 7}, names=["safe-1"], since="version:1")
+    store.undo_repair("safes")
+    command = "rollback", "--prefix", "safe-", "--where", "gold < 0", "--only", "gold"
+    assert re.findall(r"safe-\w+", run_refused(user, *command, "--by", "game 3")) == ["safe-1"]
+    user.run(*command, "--by", "game 4")
+    user.run(*command)
+    assert store.get("safe-1") == {"gold": 7}
+
+
 @pytest.mark.parametrize("has_end", [False, True])
 def test_repair_under_a_used_name_gives_the_moments_for_resuming(user: User, store: Store, has_end: bool) -> None:
     name = f"overpaid-{has_end}"
