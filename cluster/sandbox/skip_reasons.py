@@ -27,7 +27,8 @@ class SkipReason(msgspec.Struct, frozen=True, array_like=True):
         return bool(self.codes)
 
     def __add__(self, other: Self) -> Self:
-        return replace(self, text="; ".join(filter(None, (self.text, other.text))), codes=self.codes + other.codes)
+        codes = tuple(dict.fromkeys(self.codes + other.codes))
+        return replace(self, text="; ".join(filter(None, dict.fromkeys((self.text, other.text)))), codes=codes)
 
     def format(self, *values: object) -> Self:
         return replace(self, text=self.text.format(*values))
@@ -72,6 +73,11 @@ THINNED_OUT: Final = SkipReason.of(
     "thinned_out",
     "a later good value may have been thinned out of the history; --or-before (or_before) restores the last one that "
     "is retained",
+)
+SPLIT_TRADE: Final = SkipReason.of(
+    "split_trade",
+    "the other side of a trade would remain; use `lastgood repair`, roll back both sides to a time before the trade, "
+    "or accept the split with --split-trades (split_trades)",
 )
 GOOD_AFTER_AUTHOR: Final = SkipReason.of(
     "good_after_author",

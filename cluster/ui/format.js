@@ -52,6 +52,15 @@ export function resolveMoment(at, now) {
   return `${at}=${date.toISOString()}`;
 }
 
+/** Formats the `only` of a rollback. In a response, the text of several paths is a JSON array. */
+export function formatOnly(only) {
+  try {
+    return (only.startsWith?.('["') ? JSON.parse(only) : [only].flat()).join(", ");
+  } catch {
+    return only;
+  }
+}
+
 /** Formats a moment for an input field. A timestamp becomes a local time, with its day unless that is today. A label loses its @. */
 export function formatTimeInput(at, now) {
   if (!/^\d{4}-.*(Z|[+-]\d\d:\d\d)$/.test(at) || Number.isNaN(Date.parse(at))) return at.replace(/^@/, "");

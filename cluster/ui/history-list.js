@@ -1,7 +1,7 @@
 // The history of a space as a list of links, newest first.
 import { html, useState } from "./html.js";
 import { clock } from "./store.js";
-import { formatAuthor, formatExactTime, formatSize, pluralize } from "./format.js";
+import { formatAuthor, formatExactTime, formatOnly, formatSize, pluralize } from "./format.js";
 import { spaceLink } from "./components.js";
 
 const INITIAL_ROWS = 100;
@@ -18,7 +18,7 @@ const DESCRIBE_BY_KIND = {
     return [
       rollback.only ? "field rollback" : wholeRollbackName,
       rollback.update ? "end of an update" : "",
-      [rollback.only && `only ${rollback.only}`, attribution].filter(Boolean).join(", "),
+      [rollback.only && `only ${formatOnly(rollback.only)}`, attribution].filter(Boolean).join(", "),
     ];
   },
   update: ({ subject: update }) =>

@@ -63,7 +63,9 @@ export async function previewReversal(entry, signal) {
 /** Performs a previewed rollback. If the preview lists all affected spaces, the request is restricted to them. */
 export function sendRollback({ body, report }, { reason, headers }) {
   const listsAllSpaces = report.changed > 0 && report.spaces?.length === report.changed;
-  const names = listsAllSpaces && report.spaces.map(({ space }) => space);
+  // With names and no prefix, a label would mean the newest snapshot of each space.
+  const labelSelectsSpaces = body.shared_snapshot && body.prefix === undefined;
+  const names = listsAllSpaces && !labelSelectsSpaces && report.spaces.map(({ space }) => space);
   return request("POST", "v1/rollbacks", { body: { ...body, ...(names && { names }), reason }, headers });
 }
 

@@ -3,7 +3,7 @@
 import { html, useEffect, useId, useRef, useState } from "./html.js";
 import { get, pinMoment } from "./session.js";
 import { clock } from "./store.js";
-import { formatCount, formatExactTime, formatTimeInput, pluralize } from "./format.js";
+import { formatCount, formatExactTime, formatOnly, formatTimeInput, pluralize } from "./format.js";
 import { Dialog, SpaceLinks } from "./components.js";
 import { ConfirmationControls, reasonOf, useConfirmation, withoutEffect } from "./confirmation.js";
 import { FieldChanges } from "./state.js";
@@ -19,8 +19,12 @@ const OVERRIDES = {
   force: "Delete the newer spaces, even though that cannot be undone",
   or_before: "Use the nearest earlier state that is retained",
   across_migrations: "Restore values from before a migration as they are",
+  shared_snapshot: "Use the snapshot that was taken of all spaces together",
+  split_trades: "Undo only one side of trades, which may duplicate or lose items",
 };
-const OVERRIDE_BY_SKIP_CODE = { earlier_state_only: "or_before", thinned_out: "or_before", other_migrations: "across_migrations" };
+const OVERRIDE_BY_SKIP_CODE = {
+  earlier_state_only: "or_before", thinned_out: "or_before", other_migrations: "across_migrations", split_trade: "split_trades",
+};
 const OPPOSITE_OVERRIDES = { keep_new: "force", force: "keep_new" };
 const compareNames = new Intl.Collator("en", { numeric: true }).compare;
 
@@ -46,7 +50,7 @@ function describeOrigin({ versions, at, lvc }) {
 /** Warns that a field rollback may include valid values. */
 function caveat({ only, where }, suggestion) {
   if ((only || suggestion) && !where) {
-    return `There is no condition, so undamaged values${only ? ` of ${only}` : ""} would be rolled back too.`;
+    return `There is no condition, so undamaged values${only ? ` of ${formatOnly(only)}` : ""} would be rolled back too.`;
   }
   return suggestion?.baseline_saves > 0 && where === suggestion.where
     && "The compared saves have this change too, so the condition may also match valid values.";
@@ -93,7 +97,7 @@ function summarizeResult(result, { only, where }) {
     return `Nothing was rolled back: ${reason}.`;
   }
   if (!spaces) return `${changedSpaces} rolled back.`;
-  if (only) return `${only} rolled back in ${changedSpaces}, no other field was touched.`;
+  if (only) return `${formatOnly(only)} rolled back in ${changedSpaces}, no other field was touched.`;
   return `${changedSpaces} rolled back, no other was touched.`;
 }
 
@@ -126,7 +130,7 @@ function Result({ result, body, previewReport, onClose }) {
   const [isUndoing, setUndoing] = useState(false);
   if (isUndoing) {
     const spaces = result.changed + result.made + result.restored;
-    const what = `${result.only ? `${result.only} of ` : ""}${describeCounts(result)}`;
+    const what = `${result.only ? `${formatOnly(result.only)} of ` : ""}${describeCounts(result)}`;
     return html`<${ReversalDialog} entry=${{ what, spaces, undo: result.undo, only: result.only }} onClose=${onClose} />`;
   }
   // The request named only the previewed spaces, so its response lacks those that the preview had skipped.
@@ -155,6 +159,7 @@ export function SelectiveRollbackDialog({ prefix = "", names, since = "", by = "
   const [targetKind, setTargetKind] = useState(null);
   const [firstPreview, setFirstPreview] = useState(null);
   const [result, setResult] = useState(null);
+  const [extraFieldCount, setExtraFieldCount] = useState(0);
   const confirmation = useConfirmation(firstPreview, (signal) => loadPreview(firstPreview.body, by, signal), sendRollback);
   const { preview, isOutdated, busy, problem } = confirmation;
   const report = preview?.report;
@@ -179,16 +184,18 @@ export function SelectiveRollbackDialog({ prefix = "", names, since = "", by = "
     setFirstPreview(null);
     setFirstPreview(await confirmation.run(async () => {
       const overrides = Object.fromEntries([...offeredOverrides].map((name) => [name, form.has(name)]));
+      // A field name may end with a space.
+      const paths = form.getAll("only").map((path) => (path === suggestion?.path ? path : path.trim())).filter(Boolean);
       const options = {
         where: fieldText("where"),
-        only: form.get("only") === suggestion?.path ? suggestion.path : fieldText("only"),  // a field name may end with a space
+        only: paths.length > 1 ? paths : paths[0],
         changed_by: fieldText("by"),
         ...(targetsLastGood ? period.current : { to: await resolveTarget(fieldText("to")) }),
         ...overrides,
       };
       // Without a prefix, a label or an update selects its own spaces, as in `lastgood rollback`.
       const needsPrefix = fieldText("prefix") || !options.to || /(^|=)\d{4}-\d\d-\d\dT/.test(options.to);
-      const scope = names ? { names } : needsPrefix && { prefix: fieldText("prefix") };
+      const scope = names ? { names } : needsPrefix && { prefix: fieldText("prefix"), ...(!fieldText("prefix") && { all: true }) };
       return loadPreview({ ...scope, ...Object.fromEntries(Object.entries(options).filter(([, value]) => value)) }, by);
     }));
   };
@@ -210,7 +217,7 @@ export function SelectiveRollbackDialog({ prefix = "", names, since = "", by = "
     else showPreview();
   };
   if (result) return html`<${Result} result=${result} body=${preview.body} previewReport=${report} onClose=${onClose} />`;
-  return html`<${Dialog} title=${preview?.body.only ? `Roll back ${preview.body.only}?` : "Roll back"} onClose=${onClose}>
+  return html`<${Dialog} title=${preview?.body.only ? `Roll back ${formatOnly(preview.body.only)}?` : "Roll back"} onClose=${onClose}>
     <form onSubmit=${submit} ref=${formElement}>
       <details open=${!suggestion}><summary hidden=${!suggestion}>Options${where && html`: where <code>${where}</code>`}</summary>
       <fieldset disabled=${isLocked} onInput=${() => setFirstPreview(null)}>
@@ -222,6 +229,9 @@ export function SelectiveRollbackDialog({ prefix = "", names, since = "", by = "
           autofocus autocomplete="off" spellcheck=${false} placeholder="gold < 0   or   players/*/gold < 0" /></label>
         <label>Only this field or table <input name="only" defaultValue=${suggestion?.path} autocomplete="off"
           spellcheck=${false} placeholder="gold (other fields keep their current values)" /></label>
+        ${Array.from({ length: extraFieldCount }, () => html`
+          <label>And this field or table <input name="only" autocomplete="off" spellcheck=${false} /></label>`)}
+        <p><button type="button" id="add-field" onClick=${() => setExtraFieldCount(extraFieldCount + 1)}>Add a field</button></p>
         <label>Only spaces that this program or token has changed since <input name="by" defaultValue=${by}
           list=${authorListId} autocomplete="off" />
           <datalist id=${authorListId}>${authors.map((author) => html`

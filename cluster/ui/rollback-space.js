@@ -13,7 +13,7 @@ const NAMES_SHOWN = 3;
 
 /** `ref` is `lvc:N` or a snapshot ID. */
 const postRollback = (space, ref, body, options) => {
-  const target = ref.startsWith("lvc:") ? { lvc: Number(ref.slice(4)) } : { to: Number(ref) };
+  const target = ref.startsWith("lvc:") ? { lvc: Number(ref.slice(4)) } : { to: `snapshot:${ref}` };
   return request("POST", spacePath(space, "/rollback"), { body: { ...target, ...body }, ...options });
 };
 

@@ -1,7 +1,7 @@
 // The timeline of a space: its writes, snapshots, updates and rollbacks. A click selects a moment.
 // Throughout this module, `x` is the function that converts a time to a horizontal position in pixels.
 import { html, useEffect, useRef, useState } from "./html.js";
-import { axisTicks, formatTime } from "./format.js";
+import { axisTicks, formatOnly, formatTime } from "./format.js";
 
 const HEIGHT = 132;
 const MARKER_Y = 18;
@@ -68,7 +68,7 @@ function Rollback({ rollback, versions, x }) {
   const target = versions.get(rollback.to_lvc);
   const endX = target ? Math.max(0, x(target.at)) : x(rollback.at) - 14;
   return html`<g class=${rollback.only ? "rollback field" : "rollback"}>
-    <title>${rollback.only ? `rollback of only ${rollback.only}` : `rollback to version ${rollback.to_lvc}`}</title>
+    <title>${rollback.only ? `rollback of only ${formatOnly(rollback.only)}` : `rollback to version ${rollback.to_lvc}`}</title>
     <path d=${`M${x(rollback.at)} ${AXIS_Y} V${MARKER_Y + 4} H${endX} m5 -4 l-5 4 l5 4`} /></g>`;
 }
 

@@ -1,7 +1,7 @@
 // The dialogs that reverse an entry of the history: an update or a rollback.
 import { html, useState } from "./html.js";
 import { clock, useLoad } from "./store.js";
-import { activityTitle, formatExactTime, pluralize } from "./format.js";
+import { activityTitle, formatExactTime, formatOnly, pluralize } from "./format.js";
 import { SpaceRollbackDialog, undoMoment } from "./rollback-space.js";
 import { Dialog } from "./components.js";
 import { ConfirmationControls, reasonOf, useConfirmation } from "./confirmation.js";
@@ -41,7 +41,7 @@ export function ReversalDialog({ entry, onClose }) {
       <${Details}>
         ${report && html`<${entry.only ? SelectiveRollbackCosts : FullRollbackCosts} ...${report} />`}
         <li>This covers <b>${pluralize(entry.spaces, "space")}</b>. ${entry.only
-          ? html`Only <b>${entry.only}</b> is restored to its value before that rollback. Other fields are kept.`
+          ? html`Only <b>${formatOnly(entry.only)}</b> is restored as it was before that rollback. Other fields are kept.`
           : `Each changed space is restored to its state ${entry.undo ? "before that rollback"
             : `at ${formatExactTime(entry.began, clock.now())}`}.`}</li>
         <li>The current state of each space is kept as a snapshot, so that you can undo this.</li>

@@ -1,7 +1,7 @@
 // The verdict, costs and warnings of a rollback. Every dialog uses them, and they match `lastgood rollback`.
 import { html } from "./html.js";
 import { clock } from "./store.js";
-import { formatCount, formatExactTime, formatSize, pluralize } from "./format.js";
+import { formatCount, formatExactTime, formatOnly, formatSize, pluralize } from "./format.js";
 
 const NAMES_SHOWN = 3;
 const SAVES_SHOWN = 20;
@@ -69,7 +69,7 @@ export function DiscardedChanges({ report, changedBy, isUndo }) {
 export function Verdict({ report, changedBy, isUndo }) {
   const { changed, only, made: createdSince, restored } = report;
   const effects = [
-    changed > 0 && `${only ? `Restores ${only} in` : "Rolls back"} ${pluralize(changed, "space")}.`,
+    changed > 0 && `${only ? `Restores ${formatOnly(only)} in` : "Rolls back"} ${pluralize(changed, "space")}.`,
     createdSince > 0 && `Deletes ${pluralize(createdSince, "newer space")}.`,
     restored > 0 && `Restores ${pluralize(restored, "deleted space")}.`,
   ].filter(Boolean);
@@ -84,7 +84,7 @@ export const Details = ({ isOpen, children }) => html`
 /** Says how many changes a selective rollback would overwrite. */
 export const SelectiveRollbackCosts = ({ writes, at_most: atMost, authors, only }) => writes > 0 && html`
   <li>${atMost && "At most "}<b>${pluralize(writes, "change")}</b>
-    ${only && ` to ${only}`} would be overwritten, good or bad${authorBreakdown(authors)}.</li>`;
+    ${only && ` to ${formatOnly(only)}`} would be overwritten, good or bad${authorBreakdown(authors)}.</li>`;
 
 function describeUndoneWrites(writeCount, spaceCount, atMost) {
   const spaces = pluralize(spaceCount, "space");

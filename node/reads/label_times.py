@@ -4,7 +4,6 @@ Pending bulk operations are never replayed, because that takes milliseconds for 
 which snapshots a space has yet to receive.
 """
 
-from bisect import bisect_right
 from collections.abc import Generator, Iterable
 from itertools import chain, islice
 from typing import Final, NamedTuple
@@ -54,11 +53,19 @@ def find_label_times(
         if space is not None and newest is not None:
             if common is None:
                 times_ms.add(newest.at_ms)
-            elif newest.log_index > common.log_index:
+            elif newest.log_index > common.log_index and not _is_newer_space(space, moment, common):
                 relabelled_names.add(space.name)
         if count % SPACES_PER_SLICE == 0:
             yield None
     return LabelTimes(min(times_ms, default=0), max(times_ms, default=0), tuple(sorted(relabelled_names)))
+
+
+def _is_newer_space(space: SpaceMetadata, moment: ResolvedMoment, common: _Taken) -> bool:
+    """Returns whether a space was created after the snapshot of all spaces, so that its own labels are irrelevant."""
+    if isinstance(moment, BulkTarget):
+        return space.uid > moment.snapshots[0].counter
+    is_in_snapshot = any(snapshot.facts.index == common.log_index for snapshot in space.snapshots.values())
+    return not is_in_snapshot and space.created_ms >= common.at_ms
 
 
 def candidate_uids(registry: Registry, moment: ResolvedMoment, prefix: str) -> Iterable[int]:
@@ -68,15 +75,13 @@ def candidate_uids(registry: Registry, moment: ResolvedMoment, prefix: str) -> I
     if not isinstance(moment, BulkTarget) or registry.count(prefix) <= SAMPLED_NAMES_MAX:
         return _first_uids(registry, prefix, SAMPLED_NAMES_MAX)
     snapshot = moment.snapshots[0]
-    # A space that has taken its own snapshot since then has caught up with this one, or was created later.
-    sorted_uids = registry.spaces.sorted_uids
-    uid_groups = [registry.bulk.taken.get(snapshot.seq, ()), sorted_uids[bisect_right(sorted_uids, snapshot.counter) :]]
     examples = [
         newer.uids or _first_uids(registry, max(prefix, newer.prefix, key=len), SPACES_PER_SLICE)
         for newer in _bulk_snapshots(registry, moment.to[1:])
         if newer.index > snapshot.index
     ]
-    return chain(*examples, *uid_groups)
+    # A space that has taken its own snapshot since then has caught up with this one.
+    return chain(*examples, registry.bulk.taken.get(snapshot.seq, ()))
 
 
 def _first_uids(registry: Registry, prefix: str, count: int) -> list[int]:

@@ -76,7 +76,7 @@ def play_round(request: Request, number: int) -> None:
         snapshot = request("POST", f"spaces/{room}/snapshots", {"label": "mark"} if turn == 1 else {})
     request("PUT", f"spaces/fork-{number}", {"from": {"space": room, "snapshot": snapshot["id"]}})
     request("POST", f"spaces/{room}/tx", {"writes": [], "size": 5_000})
-    request("POST", f"spaces/{room}/rollback", {"to": snapshot["id"]})
+    request("POST", f"spaces/{room}/rollback", {"to": f"snapshot:{snapshot['id']}"})
     lvc = request("PUT", f"spaces/{room}/data?offset=7", b"kept")["lvc"]
     request("PUT", f"spaces/{room}/data?offset=7", b"lost")
     request("POST", f"spaces/{room}/rollback", {"lvc": lvc})

@@ -1,7 +1,9 @@
 """Validates and normalizes the names, labels and other arguments that users pass."""
 
+import json
 import re
 from collections.abc import Collection, Iterable
+from contextlib import suppress
 from hashlib import sha256
 from typing import Any, Final
 from urllib.parse import quote, unquote
@@ -39,6 +41,32 @@ def encode_program_name(name: str, chars_max: int) -> str:
 def to_json_pointer(path: str) -> str:
     """Returns the JSON pointer (RFC 6901) of a field that the user wrote as `players/ann/gold`."""
     return path if path in ("", "/") or path.startswith("/") else f"/{path}"
+
+
+def split_paths(only: str | Iterable[str]) -> list[str]:
+    """Returns the distinct paths of a rollback's `only`, sorted. It also accepts the text that `join_paths` returns."""
+    paths = set()
+    for text in [only] if isinstance(only, str) else only:
+        items = [text]
+        if text.startswith('["'):
+            with suppress(ValueError, RecursionError):
+                items = json.loads(text)
+        paths.update(items if all(isinstance(item, str) for item in items) else [text])
+    return sorted(paths)
+
+
+def join_paths(only: str | Iterable[str]) -> str:
+    """Returns `only` as the one text that log entries, events and responses have for it.
+
+    >>> join_paths(["gold"]), join_paths(["items", "gold"])
+    ('gold', '["gold", "items"]')
+    """
+    paths = split_paths(only)
+    return paths[0] if len(paths) == 1 else json.dumps(paths, ensure_ascii=False)
+
+
+def describe_paths(only: str | Iterable[str]) -> str:
+    return ", ".join(split_paths(only))
 
 
 def pointer_to_star(pointer: str) -> str | None:

@@ -7,10 +7,10 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from lastgood.api.answers import ChangedBy, Overwritten, SpacesRolledBack
+from lastgood.api.names import describe_paths
 from lastgood.conventions.moments import is_undo_label
 from lastgood.conventions.shortened_names import SHORTENED_NAMES_WARNING
 from lastgood.encoding.fields.migration_count import CROSSING_ADVICE
-from lastgood.errors import Conflict
 
 LISTED_NAMES_MAX: Final = 20
 RELABELLED_NAMES_MAX: Final = 100
@@ -19,11 +19,11 @@ RELABELLED_NAMES_MAX: Final = 100
 type SkipCode = Literal[
     "created_later", "deleted", "unchanged", "not_covered", "no_good_value", "outside_period", "unknown_author",
     "not_retained", "earlier_state_only", "deleted_member", "ambiguous_item", "not_restorable", "missing_cluster",
-    "moved_item", "other_migrations", "thinned_out", "good_after_author", "unknown_undo",
+    "moved_item", "other_migrations", "thinned_out", "good_after_author", "unknown_undo", "split_trade",
 ]  # fmt: skip
 # With these codes, a space keeps its damage because the rollback might have restored a wrong value.
 WITHHELD_CODES: Final[frozenset[SkipCode]] = frozenset(
-    {"moved_item", "other_migrations", "thinned_out", "good_after_author", "unknown_undo"}
+    {"moved_item", "other_migrations", "thinned_out", "good_after_author", "unknown_undo", "split_trade"}
 )
 
 
@@ -89,8 +89,12 @@ def with_caveats(result: SpacesRolledBack) -> SpacesRolledBack:
     if result.unknown_undos:
         warnings.append(
             f"The rollback was not undone in {_list_names([*result.unknown_undos])}. You can instead roll back all "
-            f"of {result.only} to the state before the rollback, but that also discards the later changes to it."
+            f"of {describe_paths(result.only or '')} to the state before the rollback, but that also discards the "
+            "later changes to it."
         )
+    if result.skipped_trades:
+        sides = [f"{trade.space} with {trade.other or 'another space'}" for trade in result.skipped_trades]
+        warnings.append(f"Spaces are skipped so that these trades are not split: {_list_names(sides)}.")
     if result.unexamined:
         warnings.append(
             f"The search did not examine {_count(result.unexamined, 'version')} after the period. A value may have "
@@ -134,16 +138,12 @@ def ambiguous_label_refusal(label: str, prefixes: Sequence[str]) -> str | None:
     return f"snapshots {label} were taken of several prefixes; select one with {choices} (`prefix` in Python and HTTP)"
 
 
-def check_label(preview: SpacesRolledBack, *, shared_snapshot: bool) -> None:
-    """Raises Conflict if a dry run shows that its label has several meanings."""
-    if preview.relabelled and not shared_snapshot:
-        raise Conflict(
-            f"{preview.to} is the snapshot that was taken of all these spaces together at {preview.taken}, but there "
-            f"are newer snapshots {preview.to} of {_list_names(preview.relabelled)}. To use the shared snapshot, add "
-            "--shared-snapshot (shared_snapshot=True). To use the newest one of each space, pass --names (names=) "
-            "without --prefix",
-            extra={"overrides": ["shared_snapshot"]},
-        )
+def outdated_label_refusal(label: str, taken: str, relabelled_names: Sequence[str]) -> str:
+    return (
+        f"{label} is the snapshot that was taken of all these spaces together at {taken}, but there are newer "
+        f"snapshots {label} of {_list_names([*relabelled_names])}. To use the shared snapshot, add --shared-snapshot "
+        "(shared_snapshot=True). To use the newest one of each space, pass --names (names=) without --prefix"
+    )
 
 
 def _selection_warnings(result: SpacesRolledBack) -> list[str]:

@@ -90,8 +90,8 @@ def test_errors_are_replayed_and_replays_omit_local_timings(api, room):
     assert (first.code, again.code) == ("conflict", "conflict")
     assert again.headers["idempotency-replayed"] == "true"
     key = {"Idempotency_Key": f"{room}-rollback"}
-    first = api.ask("POST", f"/v1/spaces/{room}/rollback", {"to": 1}, **key)
-    again = api.ask("POST", f"/v1/spaces/{room}/rollback", {"to": 1}, **key)
+    first = api.ask("POST", f"/v1/spaces/{room}/rollback", {"to": "snapshot:1"}, **key)
+    again = api.ask("POST", f"/v1/spaces/{room}/rollback", {"to": "snapshot:1"}, **key)
     assert first.body["took_ms"] > 0
     local = {"took_ms": None, "writers": again.body["writers"]}  # who wrote lately is told by each answer anew
     assert again.body == {**first.body, **local}
@@ -134,7 +134,7 @@ def test_rollback_restores_the_bytes_and_can_itself_be_rolled_back(api, room):
     assert api.good("GET", f"/v1/spaces/{room}/data?offset=4096&length=10") == b"0123456789"
     stale = api.ask("PUT", f"/v1/spaces/{room}/data?offset=0&epoch={before['epoch']}", b"x")
     assert stale.code == "stale_epoch"
-    again = api.good("POST", f"/v1/spaces/{room}/rollback", {"to": done["left_snapshot"]})
+    again = api.good("POST", f"/v1/spaces/{room}/rollback", {"to": done["undo"]})
     assert again["lvc"] == 6
     assert api.good("GET", f"/v1/spaces/{room}/data?offset=4096&length=10") == b"changed789"
     past = api.good("POST", f"/v1/spaces/{room}/rollback", {"lvc": 2})
@@ -222,7 +222,7 @@ def test_unsupported_precondition_is_rejected(api, room):
 
 
 def test_long_poll_returns_the_same_events_on_every_node(api, contract_cluster, room):
-    api.good("POST", f"/v1/spaces/{room}/rollback", {"to": 1})
+    api.good("POST", f"/v1/spaces/{room}/rollback", {"to": "snapshot:1"})
     api.catch_up(room)  # a node lists only the events that it has applied
     (event,) = api.good("GET", f"/v1/events?index=0&wait=5s&space={room}&types=rollback.confirmed")
     assert (event["type"], event["space"], event["to_lvc"]) == ("rollback.confirmed", room, 3)
@@ -304,7 +304,7 @@ def test_large_read_returns_a_single_version(api, room):
 
 def test_metrics_of_an_active_leader_are_nonzero(api, contract_cluster, room):
     leader = until(contract_cluster.leader)
-    api.good("POST", f"/v1/spaces/{room}/rollback", {"to": 1}, node=leader)
+    api.good("POST", f"/v1/spaces/{room}/rollback", {"to": "snapshot:1"}, node=leader)
     text = api.raw("GET", "/metrics", node=leader).body.decode()
     found = {sample.name: sample.value for family in text_string_to_metric_families(text) for sample in family.samples}
     for name in (

@@ -1,0 +1,210 @@
+"""A rollback selects the same spaces and fields through the command, Python and HTTP."""
+
+import json
+import shlex
+from collections.abc import Callable, Iterator
+from datetime import timedelta
+from functools import partial
+from typing import Any, NamedTuple
+
+import msgspec
+import pytest
+
+import lastgood
+from lastgood.sync import Store
+from tests.system.contract_client import Client, send, with_a_leader
+from tests.system.users import User
+
+pytestmark = pytest.mark.cluster
+
+GOOD = {"gold": 10, "items": ["sword"], "chat": []}
+BAD = {"gold": -1, "items": [], "chat": ["hi"]}
+
+
+class Outcome(NamedTuple):
+    report: dict[str, Any] | None  # None if the rollback was refused
+    text: str
+
+
+type RollBack = Callable[..., Outcome]
+
+
+@pytest.fixture
+def store(user: User) -> Iterator[Store]:
+    """A client of a cluster without spaces, because some tests select all of them."""
+    with lastgood.sync.connect(user.endpoints) as store:
+        store.delete_many(prefix="", all=True, force=True)
+        yield store
+
+
+def through_command(user: User, options: dict[str, Any]) -> Outcome:
+    words = options.pop("names", [])
+    for name, value in options.items():
+        flag = f"--{name.replace('_', '-')}"
+        for item in value if isinstance(value, list) else [value]:
+            words = [*words, flag] if item is True else [*words, flag, item]
+    result = user.invoke("rollback", *words, "--json")
+    report = json.loads(result.stdout) if '"changed"' in result.stdout else None
+    assert bool(result.exit_code) == (report is None or bool(report["skipped"])), result.output
+    return Outcome(report, result.output)
+
+
+def through_python(store: Store, options: dict[str, Any]) -> Outcome:
+    try:
+        result = store.rollback(**options)
+        assert not result.skipped
+    except lastgood.Incomplete as error:
+        result = error.result
+    except (ValueError, lastgood.Refused) as error:
+        return Outcome(None, str(error))
+    return Outcome(msgspec.to_builtins(result), msgspec.json.encode(result).decode())
+
+
+def through_http(user: User, options: dict[str, Any]) -> Outcome:
+    url, headers = f"{user.endpoints[-1]}/v1/rollbacks", {"Content-Type": "application/json"}
+    reply = with_a_leader(partial(send, "POST", url, json.dumps(options).encode(), headers, 60), url, 60)
+    assert reply.status in (200, 400, 404, 409)
+    return Outcome(reply.body if reply.status == 200 else None, reply.content.decode())
+
+
+@pytest.fixture(params=["command", "python", "http"])
+def roll_back(request: pytest.FixtureRequest, user: User, store: Store) -> RollBack:
+    function, client = {
+        "command": (through_command, user), "python": (through_python, store), "http": (through_http, user)
+    }[request.param]  # fmt: skip
+    return lambda **options: function(client, options)
+
+
+def damage(store: Store, label: str = "good") -> str:
+    """Labels two good players and then damages Ann. Returns a time in between."""
+    for name in ("player-ann", "player-bob"):
+        store.put(name, GOOD)
+    store.snapshot_many(prefix="player-", label=label)
+    moment = store.moment_text(timedelta())
+    while store.moment_text(timedelta()) == moment:
+        pass
+    store.put("player-ann", BAD)
+    return moment
+
+
+def empty_prefix(store: Store) -> dict[str, Any]:
+    return {"prefix": "", "to": damage(store)}
+
+
+def empty_prefix_with_a_condition(store: Store) -> dict[str, Any]:
+    damage(store)
+    return {"prefix": "", "where": "gold < 0"}
+
+
+def empty_prefix_with_a_label_like_an_undo(store: Store) -> dict[str, Any]:
+    store.put("player-ann", GOOD)
+    store.snapshot_many(prefix="", label="before-rollback-99999")
+    store.put("player-ann", BAD)
+    return {"prefix": "", "to": "@before-rollback-99999"}
+
+
+def bare_number(store: Store) -> dict[str, Any]:
+    damage(store)
+    return {"names": ["player-ann"], "to": "1", "only": "gold"}
+
+
+def outdated_label(store: Store) -> dict[str, Any]:
+    damage(store)
+    store.space("player-ann").snapshot("good")
+    return {"prefix": "player-", "to": "good"}
+
+
+def outdated_label_with_a_condition(store: Store) -> dict[str, Any]:
+    return outdated_label(store) | {"where": "gold < 0"}
+
+
+def sold_sword(store: Store) -> dict[str, Any]:
+    def sell(players: list[Any]) -> None:
+        for player in players:
+            player["chat"].append("deal")
+
+    damage(store)
+    store.change(["player-ann", "player-bob"], sell)
+    return {"prefix": "player-", "where": "gold < 0"}
+
+
+def mistyped_second_path(store: Store) -> dict[str, Any]:
+    damage(store)
+    return {"prefix": "player-", "where": "gold < 0", "only": ["gold", "itmes"]}
+
+
+@pytest.mark.parametrize(
+    ("prepare", "explanation", "remedy"),
+    [
+        (empty_prefix, "an empty prefix selects every space", {"all": True}),
+        (empty_prefix_with_a_condition, "an empty prefix selects every space", {"all": True}),
+        (empty_prefix_with_a_label_like_an_undo, "an empty prefix selects every space", {"all": True}),
+        (bare_number, "version:1", {"to": "version:1"}),
+        (outdated_label, "--shared-snapshot", {"shared_snapshot": True}),
+        (outdated_label_with_a_condition, "--shared-snapshot", {"shared_snapshot": True}),
+        (sold_sword, "player-ann with player-bob", {"split_trades": True}),
+        (mistyped_second_path, "'itmes' is in none", {"only": ["gold", "items"]}),
+    ],
+    ids=lambda value: getattr(value, "__name__", ""),
+)
+def test_doubtful_selection_changes_nothing_until_it_is_clarified(store, roll_back, prepare, explanation, remedy):
+    options = prepare(store)
+    assert explanation in roll_back(**options).text
+    assert store.get("player-ann")["gold"] == BAD["gold"]
+    assert roll_back(**options | remedy).report["changed"] == 1
+    assert store.get("player-ann")["gold"] == GOOD["gold"]
+
+
+def test_all_needs_no_prefix_and_its_undo_needs_no_all(store, roll_back):
+    undo = roll_back(to=damage(store), all=True).report["undo"]
+    assert store.get("player-ann") == GOOD
+    roll_back(prefix="", to=undo)
+    assert store.get("player-ann") == BAD
+
+
+def test_label_on_a_newer_space_does_not_block_the_rollback(store, roll_back):
+    damage(store)
+    store.put("player-cy", GOOD)
+    store.space("player-cy").snapshot("good")
+    report = roll_back(prefix="player-", to="good").report
+    assert (report["changed"], report["deleted"], report["warnings"]) == (1, ["player-cy"], [])
+
+
+def test_several_paths_are_rolled_back_and_undone_together(store, roll_back):
+    damage(store)
+    report = roll_back(prefix="player-", where="gold < 0", only=["items", "gold"]).report
+    assert store.get("player-ann") == GOOD | {"chat": ["hi"]}
+    store.put("player-ann", GOOD | {"chat": ["bye"]})
+    roll_back(prefix="player-", to=report["undo"], only=report["only"])
+    assert store.get("player-ann") == BAD | {"chat": ["bye"]}
+
+
+def test_command_and_history_print_an_undo_of_several_paths(store, user):
+    damage(store)
+    output = user.run("rollback", "player-ann", "good", "--only", "items", "--only", "gold")
+    assert "gold, items rolled back in 1 space" in output
+    undo = output.partition("undo it: lastgood ")[2].splitlines()[0]
+    assert undo.endswith("--only gold --only items") and undo in user.run("history")
+    user.run(*shlex.split(undo))
+    assert store.get("player-ann") == BAD
+
+
+def test_route_of_one_space_refuses_numbers_and_takes_several_paths(store, user):
+    damage(store)
+    api, path = Client({"n1": user.endpoints[0]}), "/v1/spaces/player-ann"
+    for target in ({"to": 1}, {"to": "1"}, {"at": "1"}, {"to": 1, "only": "gold"}, {"to": 1, "dry_run": True}):
+        assert "the number 1 is ambiguous" in api.ask("POST", f"{path}/rollback", target).body["detail"]
+    assert api.good("GET", f"{path}/state?at=1") == GOOD
+    assert api.ask("POST", f"{path}/rollback", {"to": "good", "only": []}).status == 400
+    with pytest.raises(lastgood.BadRequest):
+        store.space("player-ann").rollback("good", only=[])
+    api.good("POST", f"{path}/rollback", {"to": "snapshot:1", "only": ["gold", "items"]})
+    assert store.get("player-ann") == GOOD | {"chat": ["hi"]}
+
+
+def test_outdated_label_in_the_last_group_stops_the_first(store):
+    damage(store)
+    store.space("player-bob").snapshot("good")
+    with pytest.raises(lastgood.Conflict, match="player-bob"):
+        store.rollback(prefix="player-", to="good", group_size=1)
+    assert store.get("player-ann") == BAD
