@@ -144,6 +144,26 @@ func main() {
 		report("ok", room.SaveFrom(ctx, &game, &fresh))
 		report("ok", room.Save(ctx, &game))
 		printGold()
+	case "refresh-of-a-base":
+		room := must(client.Room(ctx, name))
+		var game, fresh state
+		must(room.Load(ctx, &game))
+		must(0, room.Change(ctx, &fresh, func() error { fresh.Gold++; return nil }))
+		for range 3 {
+			report("ok", room.SaveFrom(ctx, state{game.Gold + 1}, &game))
+			must(room.Load(ctx, &fresh))
+			game = fresh
+		}
+	case "constants-in-a-reused-name":
+		constants := []*state{{1}, {2}}
+		for range 2 {
+			must(client.Delete(ctx, name))
+			room := must(client.Room(ctx, name))
+			for _, constant := range constants {
+				report("ok", room.Save(ctx, constant))
+			}
+		}
+		printGold()
 	case "shared-base":
 		room := must(client.Room(ctx, name))
 		var base state

@@ -91,6 +91,26 @@ const scenarios = {
     await printGold();
   },
 
+  async 'refresh-of-a-base'() {
+    const room = await client.room(name);
+    const game = await room.load();
+    await room.change(earn);
+    for (let round = 0; round < 3; round++) {
+      await report(() => room.save({ gold: game.gold + 1 }, { base: game }));
+      Object.assign(game, await room.load());
+    }
+  },
+
+  async 'constants-in-a-reused-name'() {
+    const constants = [{ gold: 1 }, { gold: 2 }];
+    for (let round = 0; round < 2; round++) {
+      await client.delete(name);
+      const room = await client.room(name);
+      for (const constant of constants) await report(() => room.save(constant));
+    }
+    await printGold();
+  },
+
   async 'shared-base'() {
     const room = await client.room(name);
     const base = Object.freeze(await room.load());
