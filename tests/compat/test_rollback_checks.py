@@ -11,7 +11,7 @@ import lastgood.sync
 from lastgood_server.tools.local import LocalCluster
 from tests.compat.releases import LAST, change, environ_of, today
 from tests.system.contract_client import Client
-from tests.system.rollbacks import test_selections as cases
+from tests.system.rollbacks import selections as cases
 from tests.system.users import User
 from tests.waiting import PATIENT
 

@@ -152,9 +152,12 @@ def test_every_reader_selects_the_same_version(interface, running, store, conten
 
 @pytest.mark.parametrize("label", ["good", "before-rollback-friday", "@before-rollback-v2"])
 def test_empty_prefix_is_refused_for_a_label_that_only_resembles_an_undo(label, running, store, contents, tmp_path):
-    with pytest.raises(ValueError, match="an empty prefix selects every space"):
+    needs_node = label == "@before-rollback-v2"  # it has the form of an undo in cluster v of a fleet
+    with pytest.raises(lastgood.BadRequest if needs_node else ValueError, match="an empty prefix selects every space"):
         store.rollback(prefix="", to=label)
-    assert "add --all" in User(running, tmp_path).run("rollback", "--prefix", "", "--to", label, code=2)
+    assert "add --all" in User(running, tmp_path).run(
+        "rollback", "--prefix", "", "--to", label, code=1 if needs_node else 2
+    )
     assert store.get("cave") == {"gold": CURRENT}
 
 

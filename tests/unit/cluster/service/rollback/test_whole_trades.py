@@ -10,7 +10,7 @@ from lastgood.api.requests import RollbackGroup
 from lastgood_server.cluster.service.rollback import one_sided, whole_trades
 from lastgood_server.node.log import commands as ops
 from tests.unit.cluster.service.rollback.leader import Leader
-from tests.unit.cluster.service.rollback.test_one_sided import BEFORE, trade
+from tests.unit.cluster.service.rollback.trades import BEFORE, trade
 
 PLAYERS = ("abe", "ada", "al", "amy", "ann")
 WHERE = "gold < 0"
