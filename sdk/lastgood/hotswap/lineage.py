@@ -3,7 +3,7 @@
 A *version* is one release of the rules, which are the module that a host swaps. The *shape* of a state is the
 structure that a particular version expects. A *note* is metadata in the header of a saved state.
 
-This module owns the format of the note that a host saves with a state. See "Lineage" in docs/internals/format.md.
+This module owns the format of the note that hosts and back ends save. See "Lineage" in docs/internals/format.md.
 """
 
 import ast
@@ -40,13 +40,17 @@ class VersionIdentity(NamedTuple):
     """The string literals in that code. They show which other versions `migrate` mentions."""
     sources: bytes
     """A digest of all source files of the version."""
+    migrate_syntax: str
+    """The code that `migrate_digest` covers, without `VERSION`. Empty if the sources do not define `migrate`."""
+    migration_digest: bytes
+    """A digest of that code and of the methods that it may call."""
 
 
 class Lineage(msgspec.Struct, frozen=True, array_like=True):
     """Records which code last ran a state, and which migrations the state has been through.
 
-    The fields are stored by position. Release 0.6.0 reads and writes only the first four fields, and
-    0.7.0 the first ten, so new fields must be appended.
+    The fields are stored by position. Release 0.6.0 reads and writes only the first four fields,
+    0.7.0 the first ten and 0.13.0 the first thirteen, so new fields must be appended.
     """
 
     format: int = FORMAT
@@ -70,11 +74,20 @@ class Lineage(msgspec.Struct, frozen=True, array_like=True):
     has_mixed_shape: bool = False
     """Whether an older version may have undone a part of `shape`."""
     had_migration_count: bool = False
-    """Whether a host has saved the state with the field `migrations_applied`."""
+    """Whether a host or a back end has saved the state with the field `migrations_applied`."""
     doubt: str = ""
     """Why `shape` may be wrong. The next `migrate` is refused unless it mentions `last_run`."""
     payload_crc: int | None = None
     """Checksum of the state as older code saved it, which reveals edits by other clients. Set only within a note."""
+    last_migration: bytes = b""
+    """The `VersionIdentity.migration_digest` of the last version that ran `migrate` on the state, or created it."""
+    last_step: tuple[int, str] | None = None
+    """The number and name of the last migration step. It is valid only if `migrations_applied` has that number."""
+
+    @property
+    def predates_steps(self) -> bool:
+        """Whether a host has saved the state, and none has counted its migration steps yet."""
+        return not self.had_migration_count and any(name_digest for name_digest, _ in self.versions)
 
     @property
     def is_downgraded(self) -> bool:
@@ -125,6 +138,22 @@ class Lineage(msgspec.Struct, frozen=True, array_like=True):
                 return position
         return None
 
+    def was_last_migrated_like(self, identity: VersionIdentity) -> bool:
+        """Returns whether the state's last migration had the code of this version's `migrate`."""
+        if not identity.migrate_syntax:
+            return False
+        if self.last_migration:
+            return self.last_migration == identity.migration_digest
+        # Release 0.13.0 stores only a digest that includes the `VERSION`, which is usually the version's name.
+        position = self.migrated_position
+        if position is None or not 0 <= position < len(self.versions):
+            return False
+        name_digest, migrate_digest = self.versions[position]
+        if self.migrated_by and any(earlier_name == name_digest for earlier_name, _ in self.versions[:position]):
+            return False  # its `migrate` appeared in a restart under the same name, and has not run
+        declared_versions = (None, self.migrated_by, self.migrated_by.removeprefix("v"))
+        return any(digest(repr(version) + identity.migrate_syntax) == migrate_digest for version in declared_versions)
+
     def was_last_run_by(self, identity: VersionIdentity) -> bool:
         """Returns whether the version that last ran the state has this name."""
         if not identity.name or not self.versions:
@@ -142,19 +171,32 @@ def identify_version(
     name.
     """
     texts = tuple(texts)
-    syntax, strings = _analyze_migrate(texts)
+    syntax, strings, migration_digest = _analyze_migrate(texts)
     name = version if caller_version or declared_version is not None else ""
     sources = blake2b(b"\0".join(texts), digest_size=8).digest()
-    return VersionIdentity(name, bool(caller_version), digest(repr(declared_version) + syntax), strings, sources)
+    migrate_digest = digest(repr(declared_version) + syntax)
+    known_syntax = "" if syntax == repr([]) else syntax
+    return VersionIdentity(name, bool(caller_version), migrate_digest, strings, sources, known_syntax, migration_digest)
 
 
 @lru_cache(maxsize=16)  # many rooms load the same files
-def _analyze_migrate(texts: tuple[bytes, ...]) -> tuple[str, frozenset[str]]:
+def _analyze_migrate(texts: tuple[bytes, ...]) -> tuple[str, frozenset[str], bytes]:
+    """Returns the syntax and the string literals of `migrate`, and `VersionIdentity.migration_digest`."""
+    definitions = _index_definitions(texts)
+    methods: dict[str, list[str]] = {}
+    for name, statements in definitions.items():
+        if "." in name and isinstance(statements[0], ast.FunctionDef):
+            methods.setdefault(name.partition(".")[2], []).append(name)
+    syntax_with_methods, _ = _trace_migrate(definitions, methods)
+    return *_trace_migrate(definitions, methods={}), digest(syntax_with_methods)
+
+
+def _trace_migrate(definitions: dict[str, list[ast.stmt]], methods: dict[str, list[str]]) -> tuple[str, frozenset[str]]:
     """Returns the normalized syntax and the string literals of `migrate` and of everything that it uses.
 
-    Comments, docstrings, annotations, layout and the version of Python do not affect the result.
+    `methods` maps the name of an attribute to the definitions that it may denote, whatever its object is. Comments,
+    docstrings, annotations, layout and the version of Python do not affect the result.
     """
-    definitions = _index_definitions(texts)
     pending_names = ["migrate"]
     visited_names = set[str]()
     syntax = set[str]()
@@ -171,6 +213,8 @@ def _analyze_migrate(texts: tuple[bytes, ...]) -> tuple[str, frozenset[str]]:
             syntax.add(repr([(type(node).__name__, _scalar_fields(node)) for node in nodes]))
             strings |= {node.value for node in nodes if isinstance(node, ast.Constant) and isinstance(node.value, str)}
             pending_names += _names_used_by(statement, nodes, definitions)
+            attributes = (node.attr for node in nodes if isinstance(node, ast.Attribute))
+            pending_names += (method for attribute in attributes for method in methods.get(attribute, ()))
     return repr(sorted(syntax)), frozenset(strings)
 
 

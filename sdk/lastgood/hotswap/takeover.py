@@ -54,6 +54,9 @@ class IncomingVersion(NamedTuple):
     has_older_codec: bool = False
     has_newer_fields: bool = False
     """Whether the codec has a higher version and different fields."""
+    has_same_schema: bool = False
+    ignores_origin: bool = False
+    """Whether `migrate` reads neither `from_version` nor `origin`, so that it cannot notice that it has already run."""
 
 
 class Attempt(NamedTuple):
@@ -92,6 +95,10 @@ def plan_takeover(saved: Lineage, incoming: IncomingVersion) -> list[Attempt]:
     """
     saved = _fill_missing_fields(saved)
     position = saved.position_of(incoming.identity)
+    if position is None and _would_repeat_migration(saved, incoming):
+        lineage = _record_matching_version(saved, incoming._replace(has_migrate=False), position)
+        lineage = _with_last_migration(lineage, incoming)
+        return [Attempt(None, lineage, lineage)]
     if saved.doubt and incoming.has_migrate and saved.last_run not in incoming.identity.strings:
         if incoming.may_migrate and position != saved.last_run_position:
             raise Incompatible(
@@ -112,6 +119,17 @@ def plan_takeover(saved: Lineage, incoming: IncomingVersion) -> list[Attempt]:
         attempt if position == saved.last_run_position and attempt.origin is None else _with_doubt_reported(attempt)
         for attempt in attempts
     ]
+
+
+def _would_repeat_migration(saved: Lineage, incoming: IncomingVersion) -> bool:
+    """Returns whether the `migrate` of a new version has merely stayed in the file since it converted the state."""
+    is_shape_known = incoming.has_same_schema and not saved.doubt and not saved.has_mixed_shape
+    is_unconditional = incoming.has_migrate and incoming.ignores_origin
+    return is_shape_known and is_unconditional and saved.was_last_migrated_like(incoming.identity)
+
+
+def _with_last_migration(lineage: Lineage, incoming: IncomingVersion) -> Lineage:
+    return replace(lineage, last_migration=incoming.identity.migration_digest) if incoming.has_migrate else lineage
 
 
 def _with_doubt_reported(attempt: Attempt) -> Attempt:
@@ -138,7 +156,7 @@ def _list_attempts(saved: Lineage, incoming: IncomingVersion, position: int | No
         )
 
     def attempt_migration(origin: Origin) -> Attempt:
-        new_lineage = _record_migration(saved, incoming, position)
+        new_lineage = _with_last_migration(_record_migration(saved, incoming, position), incoming)
         if predates_migration and not origin.certain:  # the newer migrations may still be in effect
             newer_migration = {
                 "shape": saved.shape,
@@ -175,7 +193,8 @@ def _list_attempts(saved: Lineage, incoming: IncomingVersion, position: int | No
 
 def first_lineage(incoming: IncomingVersion) -> Lineage:
     """Returns the lineage of a state that this version has created."""
-    return _record_matching_version(Lineage(migrated_position=NO_POSITION), incoming, position=None)
+    lineage = _record_matching_version(Lineage(migrated_position=NO_POSITION), incoming, position=None)
+    return _with_last_migration(lineage, incoming)
 
 
 def unrecorded_lineage(saved_version: str, *, is_code_version: bool) -> Lineage:

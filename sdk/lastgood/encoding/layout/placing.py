@@ -39,6 +39,7 @@ from lastgood.encoding.layout.paging import Piece, piece_writes, reassign_pages
 # magic format page_bits memento_header_bytes run_count first_page payload_bytes crc
 STATE_HEADER: Final = Struct(">4sBBHIIQI")
 NOTE: Final = Struct(">IH")  # crc note_bytes
+NO_HOST: Final = "(no host)"  # follows the format at the start of a note that only back ends have written
 MAGIC: Final = b"LGST"
 FORMAT: Final = 1
 RUN: Final = Struct(">II")  # page bytes
@@ -312,6 +313,11 @@ def note_in(content: bytes) -> bytes:
 
 def _stored_note_bytes(note: bytes) -> int:
     return NOTE.size + len(note) if note else 0
+
+
+def is_host_note(note: bytes) -> bool:
+    """Returns whether a note shows that a hot-update host depends on the state's schema."""
+    return bool(note) and NO_HOST.encode() not in note[:16]
 
 
 def inherited_note(memento: Memento, previous: StateLayout | None) -> bytes:

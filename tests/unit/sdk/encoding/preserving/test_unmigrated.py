@@ -35,7 +35,7 @@ STEP = """
 def to_cents(state):
     return state | {"cents": state.pop("coins") * 100 + state["items"][0]["n"]}
 
-MIGRATIONS = lastgood.hotswap.Migrations([to_cents])
+MIGRATIONS = lastgood.hotswap.Migrations([to_cents], strict=False)
 """
 MIGRATE = """
 def migrate(old, from_version):

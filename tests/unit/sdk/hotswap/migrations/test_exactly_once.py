@@ -271,8 +271,8 @@ async def test_each_step_is_applied_exactly_once(seed: int, build: Build) -> Non
 
 FAULTS: Final = {
     "run_steps": lambda steps, data, count: migrations.run_steps(steps, data, 0),
-    "check_migration_count": lambda *arguments, had_migration_count: migrations.check_migration_count(
-        *arguments, had_migration_count=False
+    "check_migration_count": lambda count, steps, reader, lineage: migrations.check_migration_count(
+        count, steps, reader, Lineage()
     ),
 }
 

@@ -69,7 +69,7 @@ async def test_running_host_detects_the_loss_of_field_and_lineage(game: Game, cl
 
 
 async def test_apply_can_be_the_function_of_a_change(room: lastgood.Space) -> None:
-    migrations = hotswap.Migrations([lambda state: {"cents": state["coins"] * 100}])
+    migrations = hotswap.Migrations([lambda state: {"cents": state["coins"] * 100}], strict=False)
     await room.save({"coins": 5})
     with pytest.raises(TypeError, match="in place"):
         await room.change(lambda state: migrations.apply(dict(state)))
@@ -211,7 +211,7 @@ def test_apply_rejects_higher_and_invalid_numbers(count: Any) -> None:
 def test_failed_step_leaves_the_state_unchanged() -> None:
     state = {"items": [1]}
     with pytest.raises(TypeError, match=r"step 1 .* returned None"):
-        hotswap.Migrations([lambda data: data["items"].clear()]).apply(state)
+        hotswap.Migrations([lambda data: data["items"].clear()], strict=False).apply(state)
     assert state == {"items": [1]}
 
 
