@@ -7,7 +7,7 @@ from typing import IO, Final
 import click
 
 from lastgood.api.operation import TX_BYTES_MAX
-from lastgood_server.cluster.units import decode_text, detect_encoding
+from lastgood.process.text_files import decode_text, detect_encoding
 from lastgood_server.tools.cli.client import Failure
 from lastgood_server.tools.cli.output import size_text
 

@@ -9,6 +9,7 @@ from typing import Final
 import aiohttp
 
 from lastgood.connection.endpoints import origin_of
+from lastgood.process.text_files import decode_text, read_small_file
 
 type Token = str | Path | Callable[[], str]
 
@@ -29,7 +30,7 @@ class Credentials:
         """Raises ValueError if the token is not valid in a header. The message does not reveal the token."""
         self._token: Callable[[], str | None] | str | None
         if isinstance(token, Path):
-            self._token = partial(token.read_text, encoding="utf-8")
+            self._token = partial(read_token_file, token)
         else:
             self._token = token if token is None or callable(token) else _clean_token(token)
         self._origins = frozenset(origin_of(url) for url in endpoints)
@@ -73,6 +74,14 @@ class Credentials:
             message = f"no token: {error or type(error).__name__}"
             safe_message = hide_token_in_path(message)
             raise NoToken(safe_message) from (error if safe_message == message else None)
+
+
+def read_token_file(path: str | Path) -> str:
+    """Returns the token in a client's token file. Raises OSError, or a ValueError that quotes no content."""
+    words = decode_text(read_small_file(path)).split()
+    if len(words) != 1:
+        raise ValueError(f"{len(words)} words, expected one token")
+    return words[0]
 
 
 def hide_token_in_path(text: str) -> str:

@@ -14,8 +14,8 @@ from typing import Any, Final
 
 import click
 
+from lastgood.process.text_files import read_small_file
 from lastgood_server.cluster.telemetry.logs import format_error_for_user
-from lastgood_server.cluster.units import read_small_file
 from lastgood_server.node.log.levels import RELEASE
 from lastgood_server.tools.cli.client import Client, client_options
 from lastgood_server.tools.cli.nodes.diagnose_redaction import (

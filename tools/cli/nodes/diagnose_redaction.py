@@ -12,8 +12,8 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from typing import Any, Final
 
+from lastgood.process.text_files import decode_text
 from lastgood_server.cluster.config import PATH_SETTINGS, NodeConfig
-from lastgood_server.cluster.units import decode_text
 from lastgood_server.tools.local import FATAL_LINE_PREFIX
 
 LINES_MAX: Final = 1_000

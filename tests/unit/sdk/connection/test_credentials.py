@@ -70,11 +70,11 @@ def test_invalid_token_is_rejected_without_being_shown(token):
     assert token.strip() == "" or token not in str(refused.value)
 
 
-@pytest.mark.parametrize("way", ["read", "path"])
-async def test_byte_order_mark_and_line_ending_are_stripped_from_a_token(places, tmp_path, way):
+@pytest.mark.parametrize(("way", "encoding"), [("read", "utf-8"), ("path", "utf-8"), ("path", "utf-16-le")])
+async def test_byte_order_mark_and_line_ending_are_stripped_from_a_token(places, tmp_path, way, encoding):
     ports, seen = places
     file = tmp_path / "token"
-    file.write_bytes(f"\ufeff{TOKEN}\r\n".encode())
+    file.write_bytes(f"\ufeff{TOKEN}\r\n".encode(encoding))
     credentials = Credentials(file if way == "path" else file.read_text("utf-8"), [f"http://127.0.0.1:{ports[0]}"])
     async with aiohttp.ClientSession(middlewares=(credentials.attach,)) as http:
         await http.get(f"http://127.0.0.1:{ports[0]}/")
