@@ -59,7 +59,7 @@ def operands_by_value(value: Any, constant: Any) -> tuple[Any, Any] | None:
 
     A date stands for its midnight. Unless both times have a zone, their local times are compared.
     """
-    other = _spelled_constant(constant) if isinstance(constant, str) else constant
+    other: Any = _spelled_constant(constant) if isinstance(constant, str) else constant
     if isinstance(value, Decimal) or type(value) in NUMBER_TYPES:
         if not isinstance(other, Decimal) and type(other) not in NUMBER_TYPES:
             return None

@@ -71,17 +71,18 @@ HOLDER_PATTERN: Final = f"^{_NAME}{END}"
 
 
 class Names(enum.Enum):
-    """Marks a field that names data. A restricted token must allow a prefix of the field's value."""
+    """Marks a field that names data. A restricted token must allow its name, or a prefix of its value."""
 
     SPACE = enum.auto()
     SPACES = enum.auto()  # a prefix of space names
-    KEYS = enum.auto()  # a key or a prefix of keys
+    KEY = enum.auto()
+    KEYS = enum.auto()  # a prefix of keys
     ROUTE = enum.auto()
 
 
 SpaceName = Annotated[str, Meta(pattern=f"^(?:{_SPACE_NAME}|{_RECEIVING_SPACE_NAME}){END}"), Names.SPACE]
 SpacePrefix = Annotated[str, Meta(max_length=512), Names.SPACES]
-KeyName = Annotated[str, Names.KEYS]
+KeyName = Annotated[str, Names.KEY]
 KeyPrefix = Annotated[str, Meta(max_length=512), Names.KEYS]  # limited to the maximum length of a key
 ServiceName = Annotated[str, Meta(pattern=f"^(?:{_NAME}|{_RECEIVING_SPACE_NAME}){END}"), Names.ROUTE]
 Holder = Annotated[str, Meta(pattern=HOLDER_PATTERN)]
@@ -111,7 +112,7 @@ HEADERS: Final = {
 }
 # The fields that HTTP clients cannot set. `session`, `seq` and `ack` exist only on the stream, `sse` is derived from
 # the `Accept` header, and nodes set the others.
-HIDDEN: Final = frozenset({"session", "seq", "ack", "sse", "by", "author", "made_from", "within"})
+HIDDEN: Final = frozenset({"session", "seq", "ack", "sse", "by", "author", "made_from", "within", "within_exact"})
 
 # The error codes that any linearizable read, and any change, can return.
 READ: Final = ("no_leader", "installing", "unknown_outcome")

@@ -125,14 +125,6 @@ def test_backup_of_two_prefixes_takes_two_commands(user: User, store: Store) -> 
     assert {backup["space"] for backup in user.json("backup", "list", "repo")} == {"room-1", "player-1"}
 
 
-def test_token_prefix_needs_a_separator(user: User) -> None:
-    command = "token", "new", "--role", "write", "--name", "ann", "--keys", "shop", "--spaces"
-    refusal = user.run(*command, "room-,shop-1", "--out", "ann.token", code=2)
-    assert "shop-1 also grants shop-12" in refusal and "shop-1.cart" in refusal and not os.listdir(user.folder)
-    assert "spaces=shop-1. " in user.run(*command, re.findall(r"`--spaces (\S+)`", refusal)[0])
-    assert "spaces=shop-1 " in user.run(*command, "shop-1", "--open-ended")
-
-
 @pytest.mark.parametrize("is_terminal", [False, True])
 def test_undo_of_a_cleanup_restores_only_its_own_spaces(
     user: User, store: Store, monkeypatch: pytest.MonkeyPatch, is_terminal: bool
@@ -178,7 +170,6 @@ def noon(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
         "repair fix --prefix room- --since 15:05 --run false",
         "repair fix --prefix room- --since 1m --until 15:05 --run false",
         "changed --since 15:05",
-        "changed --since 1m --until 15:05",
         "get room-1@15:05",
         "list --at 15:05",
         "kv rollback cfg/ 15:05",

@@ -8,6 +8,7 @@ import pytest
 from lastgood_server.cluster.api.node_auth import NodeAuthenticator
 from lastgood_server.cluster.security.tokens import (
     TOKENS_MAX,
+    Prefixes,
     Role,
     TokenFileError,
     forwarding_headers,
@@ -126,7 +127,8 @@ def test_node_proof_requires_receiver_secret_and_matching_ids() -> None:
 def test_prefixes_are_parsed_and_change_the_table_digest():
     lines = [token_line("t", "write", "game", words) for words in ([], ["spaces=a,b"], ["spaces=a,b", "keys=k/"])]
     tables = [parse_tokens(line, "tokens") for line in lines]
-    assert [table.find("t").prefixes for table in tables] == [None, (("a", "b"), ()), (("a", "b"), ("k/",))]
+    expected = [None, Prefixes(("a", "b")), Prefixes(("a", "b"), ("k/",))]
+    assert [table.find("t").prefixes for table in tables] == expected
     assert len({table.digest for table in tables}) == 3
     assert tables[0].digest == sha(f"WRITE {sha('t')} game")[:16]  # as older releases report it
     assert [len(line.split()) for line in lines] == [3, 4, 5]  # these refuse all but three words
