@@ -8,7 +8,6 @@ The saved value is the next base. The old base stays current only if it equals t
 """
 
 from contextlib import suppress
-from copy import deepcopy
 from dataclasses import dataclass
 from typing import Any, Final, NoReturn, Protocol
 from weakref import WeakValueDictionary, ref
@@ -18,8 +17,8 @@ import msgspec
 from lastgood.client.saving.bases import Base, Claim, LoadCounter, Refusals, SpaceKey
 from lastgood.client.saving.known_states import has_identity, known_states
 from lastgood.client.saving.loaded_states import NO_DEFAULT, StateHandle, StateTracker, last_saved_lvc
-from lastgood.encoding.classes.mirrors import has_fields
 from lastgood.encoding.codecs.anything import pack_anything
+from lastgood.encoding.codecs.copies import copy_state
 from lastgood.encoding.codecs.structs import Codec
 from lastgood.encoding.preserving.dumps import check_dump_keys
 from lastgood.errors import Conflict, MissingBase, Refused
@@ -189,23 +188,11 @@ def _sorted_fields(state: Any) -> Any:
 
 def record_returned(state: object, base: Base, size_bytes: int, default: object = NO_DEFAULT) -> None:
     """Records a state that `load`, `get` or `change` is about to return."""
-    if state is default:  # it was not copied
-        base.is_shared = not has_fields(type(state)) or known_states.find(state, base.space) is not None
+    if state is default:  # a sentinel
+        base.is_shared = True
     known_states.add(state, base, size_bytes)
 
 
 def copy_default(default: Any) -> Any:
-    """Returns a copy, which can have a base of its own.
-
-    Returns `default` itself if it cannot be copied, or depends on its identity, as a sentinel does.
-    """
-    if not has_identity(default):
-        return default
-    try:
-        copy = deepcopy(default)
-    except Exception:
-        return default
-    with suppress(Exception):  # arrays compare by element, so that comparing their containers fails
-        if (copy == default) is False:
-            return default
-    return (*copy,) if type(copy) is tuple else copy  # `deepcopy` returns a tuple of constants itself
+    """Returns a copy, which can have a base of its own. A sentinel is returned itself."""
+    return copy_state(default) if has_identity(default) else default

@@ -12,7 +12,9 @@ import math
 import socket
 import threading
 import types
+from collections import deque
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from datetime import datetime, time
 from typing import Any, Final, NamedTuple
 
@@ -20,6 +22,7 @@ import msgspec
 
 from lastgood.encoding.checks.comparison import DEPTH_MAX, instant_key
 from lastgood.encoding.classes.mirrors import is_model
+from lastgood.encoding.frame import Unsavable
 from lastgood.process.listing import AwaitedListing
 
 UNSAVABLE_TYPES: Final[tuple[tuple[str, tuple[type, ...]], ...]] = (
@@ -67,7 +70,7 @@ def children(value: Any) -> Iterator[tuple[str, Any]]:
         for key, child in value.items():
             yield f"[{key!r}] (the key)", key
             yield f"[{key!r}]", child
-    elif isinstance(value, list | tuple):
+    elif isinstance(value, list | tuple | deque):
         for index, child in enumerate(value):
             yield f"[{index}]", child
     elif isinstance(value, set | frozenset):
@@ -98,6 +101,22 @@ def find_cycle(root: Any, name: str) -> tuple[str, str] | None:
         steps = [(path + step, child) for step, child in children(value) if not isinstance(child, str | int | float)]
         pending += reversed([(child_path, child, (*ancestors, (id(value), path))) for child_path, child in steps])
     return None
+
+
+@contextmanager
+def explain_encoding_errors(value: Any, name: str) -> Iterator[Callable[[Any], Any]]:
+    """Converts encoding errors in the block to Unsavable, with the path of the cause. Yields the `enc_hook` to use."""
+    rejected_values: list[Any] = []
+
+    def reject(child: Any) -> Any:
+        rejected_values.append(child)
+        raise TypeError(type(child).__qualname__)
+
+    try:
+        yield reject
+    except (TypeError, ValueError, OverflowError, RecursionError, msgspec.MsgspecError) as error:
+        message, path = explain_error(value, name, error, rejected_values)
+        raise Unsavable(message, path=path) from error
 
 
 def explain_error(root: Any, name: str, error: BaseException, rejected_values: list[Any]) -> tuple[str, str | None]:

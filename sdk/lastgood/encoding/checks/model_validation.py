@@ -6,15 +6,25 @@ loses is just as stable, so each changed field must also have reached the valida
 """
 
 import dataclasses
+from collections import deque
 from copy import copy
 from datetime import date, datetime, time, timedelta
 from enum import Enum
-from typing import Any, Final
+from functools import lru_cache
+from typing import Any, Final, get_origin
 
-from lastgood.encoding.checks.diagnostics import find_differences
+from lastgood.encoding.checks.diagnostics import children, find_differences
 from lastgood.encoding.checks.model_warnings import warn_of_rounding, warn_of_two_names
 from lastgood.encoding.classes.mirrors import is_model
-from lastgood.encoding.classes.models import PLAIN_TYPES, accepted_names, has_validators, leaves, saved_form, to_plain
+from lastgood.encoding.classes.models import (
+    PLAIN_TYPES,
+    accepted_names,
+    has_validators,
+    leaves,
+    saved_form,
+    to_plain,
+    types_within,
+)
 from lastgood.encoding.frame import Unsavable
 
 VALIDATION_INTERVAL_MAX: Final = timedelta(minutes=1)  # the clock advances less than this between two validations
@@ -75,6 +85,7 @@ def _validate(model: Any) -> tuple[Any, Any]:
     name = type(model).__name__
     data = to_plain(model)
     loaded = _reload(type(model), data)
+    check_deque_limits(model, loaded, type(model), name)
     difference = next(find_differences(model, loaded, name, is_exact=False), None)
     if difference is None:
         return model, data
@@ -102,6 +113,28 @@ def _reload(cls: Any, data: Any) -> Any:
         return cls.model_validate(to_plain(data), strict=False)  # a validator may modify its input
     except ValueError as error:
         raise Unsavable(f"this {cls.__name__} could not be loaded again: {error}") from error
+
+
+@lru_cache(maxsize=256)
+def _declares_deques(declared_type: Any) -> bool:
+    return any((get_origin(hint) or hint) is deque for hint in types_within(declared_type))
+
+
+def check_deque_limits(saved: Any, loaded: Any, declared_type: Any, name: str) -> None:
+    """Raises Unsavable if a deque within a model loses its `maxlen`, which `==` ignores."""
+    if _declares_deques(declared_type):
+        _compare_limits(saved, loaded, name)
+
+
+def _compare_limits(saved: Any, loaded: Any, path: str) -> None:
+    if isinstance(saved, deque) and saved.maxlen not in (None, getattr(loaded, "maxlen", None)):
+        raise Unsavable(
+            f"{path}: a deque comes back without maxlen={saved.maxlen}, so it would grow without limit; add "
+            f"AfterValidator(lambda items: deque(items, maxlen={saved.maxlen})) to the annotation of its field",
+            path=path,
+        )
+    for (step, child), (_, loaded_child) in zip(children(saved), children(loaded), strict=False):
+        _compare_limits(child, loaded_child, path + step)
 
 
 def _are_clock_readings(first: Any, second: Any) -> bool:

@@ -6,7 +6,7 @@ compared (`comparison.py`). Values are processed in *columns*, which are lists o
 
 import dataclasses
 from collections.abc import Callable, Iterator
-from datetime import UTC, date, datetime
+from datetime import date, datetime
 from decimal import Decimal
 from enum import Flag
 from gc import get_referents
@@ -20,10 +20,14 @@ from msgspec import inspect
 
 from lastgood.encoding.checks.comparison import DEPTH_MAX
 from lastgood.encoding.classes.declarations import class_of
+from lastgood.encoding.classes.stable_forms import are_naive_or_utc
 
 COLUMN_VALUES_MAX: Final = 4_096  # the number of objects whose children are extracted together
 VALUES_PER_STEP: Final = 16_384  # checking this many between two yields takes less than a millisecond
 FLOAT_INT_MAX: Final = 2**53  # a float represents every integer up to this one exactly
+type DeferredChecks = list[Iterator[bool | None]]
+"""Checks that the caller runs incrementally. Each yields None between its steps, and True if it succeeds."""
+DEFERRED_CHECK_BYTES_MIN: Final = 256 << 10  # checking a payload of this size takes milliseconds
 type Column = list[Any]
 type Extractor = Callable[[Column], Column]
 
@@ -179,7 +183,8 @@ def prove_round_trip(value: Any, proof: RoundTripProof) -> Iterator[bool | None]
         # If only one class is expected, grouping is faster than adding the type of every value to a set.
         classes = {cls for cls, _ in groupby(column, type)} if len(proof.classes) == 1 else set(map(type, column))
         has_allowed_types = classes <= proof.classes or _are_exact_floats(column, classes, proof)
-        if depth > DEPTH_MAX or not has_allowed_types or (datetime in classes and not _are_exact_datetimes(column)):
+        has_inexact_times = datetime in classes and not _are_exact_datetimes(column, classes)
+        if depth > DEPTH_MAX or not has_allowed_types or has_inexact_times:
             yield False
             return
         if proof.children:
@@ -200,7 +205,7 @@ def _are_exact_floats(column: Column, classes: set[type], proof: RoundTripProof)
     return all(-FLOAT_INT_MAX <= item <= FLOAT_INT_MAX for item in column if type(item) is int)
 
 
-def _are_exact_datetimes(column: Column) -> bool:
+def _are_exact_datetimes(column: Column, classes: set[type]) -> bool:
     """Whether msgpack can store all these times exactly. It lacks `fold`, and offsets with seconds."""
-    times = [item for item in column if type(item) is datetime]
-    return all(item.tzinfo in (None, UTC) and not item.fold for item in times)
+    times = column if len(classes) == 1 else [item for item in column if type(item) is datetime]
+    return are_naive_or_utc(times) and not any(map(attrgetter("fold"), times))

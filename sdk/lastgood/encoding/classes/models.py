@@ -22,6 +22,7 @@ from uuid import UUID
 from msgspec import NODEFAULT, inspect
 
 from lastgood.encoding.classes.mirrors import fields_of, is_model
+from lastgood.encoding.classes.stable_forms import in_stable_order
 
 PLAIN_TYPES: Final = frozenset(
     {types.NoneType, bool, int, float, complex, str, bytes, bytearray, Decimal, UUID, datetime, date, time, timedelta}
@@ -43,7 +44,9 @@ def to_plain(value: Any) -> Any:
         return {field.name: to_plain(getattr(value, field.name)) for field in dataclasses.fields(cls)}
     if isinstance(value, Mapping):
         return {to_plain(key): to_plain(item) for key, item in value.items()}
-    if isinstance(value, set | frozenset) and not _holds_objects(value):
+    if isinstance(value, set | frozenset):
+        if _holds_objects(value):
+            return in_stable_order(list(map(to_plain, value)))
         return (set if isinstance(value, set) else frozenset)(map(to_plain, value))
     if isinstance(value, _COLLECTION_TYPES):
         return (tuple if isinstance(value, tuple) else list)(map(to_plain, value))

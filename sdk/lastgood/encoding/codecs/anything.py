@@ -18,16 +18,19 @@ import msgspec.inspect
 
 from lastgood.encoding import exact
 from lastgood.encoding.checks.comparison import DEPTH_MAX
+from lastgood.encoding.checks.diagnostics import explain_encoding_errors
 from lastgood.encoding.checks.model_bytes import reject_ambiguous_bytes
 from lastgood.encoding.checks.model_validation import load_model
+from lastgood.encoding.checks.proving import DeferredChecks
 from lastgood.encoding.classes.declarations import explain_recursive_alias
 from lastgood.encoding.classes.defaults import DefaultsFiller
 from lastgood.encoding.classes.fingerprints import fingerprint
 from lastgood.encoding.classes.mirrors import has_fields, is_model
 from lastgood.encoding.classes.renames import FIRST_RENAME_VERSION, FieldRenamer
+from lastgood.encoding.classes.stable_forms import find_unstable_types, to_stable_form
 from lastgood.encoding.codecs.plain import NO_SCHEMA, pack_plain, unpack_plain
 from lastgood.encoding.codecs.protobuf import ProtobufCodec
-from lastgood.encoding.codecs.structs import Codec, DeferredChecks, StructCodec, encode_payload
+from lastgood.encoding.codecs.structs import Codec, StructCodec, encode_payload
 from lastgood.encoding.frame import DamagedMemento, Incompatible, Kind, Memento, Unsavable
 
 VALUE_SCHEMA: Final = "value"
@@ -59,7 +62,11 @@ def pack_anything(value: Any, deferred_checks: DeferredChecks | None = None) -> 
     cls: Any = type(value)
     if has_fields(cls) or hasattr(cls, "DESCRIPTOR"):
         codec = _codec_of(cls)
-        return codec.pack_soon(value, deferred_checks) if isinstance(codec, StructCodec) else codec.pack(value)
+        return (
+            codec.pack_soon(value, deferred_checks, may_be_plain=True)
+            if isinstance(codec, StructCodec)
+            else codec.pack(value)
+        )
     array_type: Any = getattr(sys.modules.get("numpy"), "ndarray", ())  # another thread may still be importing NumPy
     if isinstance(value, array_type):
         if value.dtype.hasobject:
@@ -158,6 +165,9 @@ def repack_with_schema(memento: Memento, state: Any) -> Memento:
         state = exact.convert_numbers(state, exact.as_raw if format_module is msgspec.json else float)
     if not has_schema:
         return pack_plain(state, memento.schema, exact=True)
+    with explain_encoding_errors(state, memento.schema):
+        if find_unstable_types([state]):
+            state = to_stable_form(state)
     return msgspec.structs.replace(memento, payload=encode_payload(format_module, state, memento.schema))
 
 

@@ -8,6 +8,7 @@ over from the original. An object is *shared* if one state refers to it more tha
 import copy
 from collections import Counter, deque
 from collections.abc import Collection
+from contextlib import suppress
 from gc import get_referents, is_tracked
 from itertools import compress, count
 from operator import length_hint
@@ -16,7 +17,7 @@ from typing import Any, Final
 
 import msgspec
 
-from lastgood.encoding.classes.mirrors import fields_of, has_fields
+from lastgood.encoding.classes.mirrors import fields_of, has_fields, is_model
 from lastgood.encoding.codecs.structs import Codec
 
 SCALAR_TYPES: Final = frozenset({NoneType, bool, int, float, str, bytes})
@@ -254,6 +255,54 @@ def clone_state(state: Any, codec: Codec[Any]) -> Any:
                 except TypeError, copy.Error:
                     memo[id(child)] = child
     return copy.deepcopy(state, memo)
+
+
+def copy_state(state: Any) -> Any:
+    """Returns a deep copy that shares only sentinels, and values that cannot be copied, such as locks."""
+    if _is_sentinel(state):
+        return state
+    with suppress(Exception):  # arrays compare by element, so that comparing their containers fails too
+        if (duplicate := copy.deepcopy(state)) == state and type(state) is not tuple:
+            return duplicate
+    memo = dict[int, Any]()  # `deepcopy` shares an object that is mapped to itself
+    visited_ids = set[int]()
+    pending = [state]
+    while pending:
+        value = pending.pop()
+        if id(value) in visited_ids or type(value) in SCALAR_TYPES:
+            continue
+        visited_ids.add(id(value))
+        if _is_sentinel(value):
+            memo[id(value)] = value
+        elif value is state or _holds_data(value):
+            pending += get_referents(value)
+        elif not _can_copy(value):
+            memo[id(value)] = value
+    duplicate = copy.deepcopy(state, memo)
+    return (*duplicate,) if type(duplicate) is tuple else duplicate  # `deepcopy` returns a tuple of constants itself
+
+
+def _holds_data(value: Any) -> bool:
+    return isinstance(value, EXCLUDED_CONTAINER_TYPES) or has_fields(type(value)) or is_model(type(value))
+
+
+def _is_sentinel(value: Any) -> bool:
+    """Returns whether an object equals only itself, and has no attributes other than names."""
+    if _holds_data(value) or type(value).__eq__ is not object.__eq__:
+        return False
+    attributes = [
+        *getattr(value, "__dict__", {}).values(),
+        *(getattr(value, name, "") for name in getattr(value, "__slots__", ())),
+    ]
+    return all(type(attribute) is str for attribute in attributes)
+
+
+def _can_copy(value: Any) -> bool:
+    try:
+        copy.deepcopy(value)
+    except Exception:
+        return False
+    return True
 
 
 def set_field(parent: Any, name: str, value: Any) -> None:

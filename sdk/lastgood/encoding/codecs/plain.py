@@ -10,7 +10,7 @@ from decimal import Decimal
 from enum import Enum
 from functools import lru_cache
 from gc import get_referents
-from itertools import chain
+from itertools import chain, compress
 from types import NoneType
 from typing import Any, Final
 from uuid import UUID
@@ -19,11 +19,16 @@ from zoneinfo import ZoneInfo
 import msgspec
 
 from lastgood.encoding.checks.comparison import DEPTH_MAX
-from lastgood.encoding.checks.diagnostics import INT_MAX, INT_MIN
+from lastgood.encoding.checks.diagnostics import INT_MAX, INT_MIN, explain_encoding_errors
 from lastgood.encoding.checks.model_validation import dump_model
-from lastgood.encoding.checks.proving import VALUES_PER_STEP, split_into_columns
+from lastgood.encoding.checks.proving import (
+    DEFERRED_CHECK_BYTES_MIN,
+    VALUES_PER_STEP,
+    DeferredChecks,
+    split_into_columns,
+)
 from lastgood.encoding.classes.mirrors import has_fields, is_model
-from lastgood.encoding.codecs.structs import DEFERRED_CHECK_BYTES_MIN, DeferredChecks, explain_encoding_errors
+from lastgood.encoding.classes.stable_forms import can_be_unstable, find_unstable_types, in_stable_order, to_stable_form
 from lastgood.encoding.frame import FINGERPRINT_BYTES, Kind, Memento
 from lastgood.process.listing import AwaitedListing
 
@@ -113,7 +118,11 @@ def _check_round_trip(value: Any, exact: bool) -> Iterator[bool | None]:
         ):
             return
         if special_types:
-            if any(type(item) is datetime and item.tzinfo is not UTC for item in column):
+            if object_types := set(filter(can_be_unstable, special_types)):
+                objects = compress(column, map(object_types.__contains__, map(type, column)))
+                if find_unstable_types(list(objects)):
+                    return
+            if datetime in special_types and any(type(item) is datetime and item.tzinfo is not UTC for item in column):
                 return
             column = [item for item in column if type(item) in container_types]
         children = get_referents(*column)  # omits the keys of a dict if they are all strings
@@ -154,6 +163,10 @@ def _with_extensions(value: Any, reject: Converter, exact: bool) -> Any:
     if cls not in EXTENSION_TYPES or (cls is time and value.tzinfo is not None):
         if is_model(cls) and not exact:
             return _with_extensions(dump_model(value), reject, exact)
+        if not exact and can_be_unstable(cls):
+            payload = _encode_object(value, reject)
+            unpack_plain(payload)  # raises if the keys of a dict are objects, which only a typed decoder can read
+            return msgspec.Raw(payload)
         return value if (_is_object(cls) or _is_string_enum(cls)) and not exact else reject(value)
     name, split, _ = EXTENSION_TYPES[cls]
     parts = split(value)
@@ -163,6 +176,26 @@ def _with_extensions(value: Any, reject: Converter, exact: bool) -> Any:
     elif cls in (tuple, set, frozenset):
         parts = [_with_extensions(part, reject, True) for part in parts]
     return msgspec.msgpack.Ext(EXTENSION_CODE, msgspec.msgpack.encode((name, parts), enc_hook=reject))
+
+
+class _ZonedTime:
+    """Makes the encoder pass a time to its hook. Unlike an extension, it can be the key of a dict."""
+
+    def __init__(self, time: datetime) -> None:
+        self.time = time
+
+
+def encode_with_zones(value: Any, name: str) -> bytes:
+    """Encodes an object as its class would be encoded, but with extensions for the times that have zones."""
+    with explain_encoding_errors(value, name) as reject:
+        return _encode_object(value, reject)
+
+
+def _encode_object(value: Any, reject: Converter) -> bytes:
+    def to_extension(item: Any) -> Any:
+        return _with_extensions(item.time, reject, True) if type(item) is _ZonedTime else reject(item)
+
+    return msgspec.msgpack.encode(to_stable_form(value, _ZonedTime), enc_hook=to_extension)
 
 
 def _decode_extension(code: int, content: memoryview) -> Any:
@@ -220,8 +253,8 @@ EXTENSION_TYPES: Final[dict[type, tuple[str, Converter, Converter]]] = {
     int: ("int", hex, lambda text: int(text, 16)),
     bytearray: ("bytearray", bytes, bytearray),
     tuple: ("tuple", list, tuple),
-    set: ("set", list, set),
-    frozenset: ("frozenset", list, frozenset),
+    set: ("set", in_stable_order, set),
+    frozenset: ("frozenset", in_stable_order, frozenset),
     dict: ("dict", _flatten_items, lambda parts: dict(zip(parts[::2], parts[1::2], strict=True))),
     Decimal: ("decimal", str, Decimal),
     UUID: ("uuid", str, UUID),

@@ -59,7 +59,7 @@ def decode_as_saved(memento: Memento, codec: Codec[Any]) -> Any:
     if memento.kind not in GENERIC_DECODERS:
         return codec.unpack(memento)
     plain_data = unpack_anything(memento)
-    if memento.fingerprint == NO_SCHEMA:
+    if memento.fingerprint == NO_SCHEMA and not (isinstance(codec, StructCodec) and codec.is_plain_form(memento)):
         return plain_data
     return _StoredShapeDecoder(codec).read(plain_data, getattr(codec, "_root", None))
 

@@ -4,33 +4,41 @@ A codec serializes a state as a *memento* (`frame.py`). It saves a class with ex
 that lacks them (`mirrors.py`). A *proof* shows without decoding that a state would be restored exactly (`proving.py`).
 """
 
-from collections.abc import Callable, Collection, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from collections.abc import Collection, Mapping
+from contextlib import suppress
 from copy import copy
+from datetime import datetime
 from functools import cached_property
 from types import NoneType, UnionType
-from typing import Any, ClassVar, Final, Protocol, TypeAliasType, Union, _SpecialForm, get_args, get_origin
+from typing import Any, ClassVar, Protocol, TypeAliasType, Union, _SpecialForm, get_args, get_origin
 
 import msgspec
+from msgspec.structs import replace
 
 from lastgood.api.names import ensure_list
 from lastgood.encoding.checks import diagnostics
 from lastgood.encoding.checks.comparison import are_identical
-from lastgood.encoding.checks.proving import RoundTripProof, build_proof, prove_round_trip
+from lastgood.encoding.checks.diagnostics import explain_encoding_errors
+from lastgood.encoding.checks.proving import DEFERRED_CHECK_BYTES_MIN, RoundTripProof, build_proof, prove_round_trip
+from lastgood.encoding.checks.proving import DeferredChecks as DeferredChecks
 from lastgood.encoding.classes.declarations import explain_recursive_alias
 from lastgood.encoding.classes.defaults import DefaultsFiller
 from lastgood.encoding.classes.fingerprints import fingerprint, possible_fingerprints
 from lastgood.encoding.classes.mirrors import MirrorBuilder, build_mirror, has_fields
 from lastgood.encoding.classes.renames import FIRST_RENAME_VERSION, FieldRenamer, report_two_names
 from lastgood.encoding.classes.schema import describe_type, reject_bytes_fields
+from lastgood.encoding.classes.stable_forms import (
+    declared_unstable_types,
+    find_unstable_types,
+    may_have_timestamps,
+    to_stable_form,
+)
+from lastgood.encoding.codecs.plain import NO_SCHEMA, encode_with_zones, unpack_plain
 from lastgood.encoding.frame import DamagedMemento, Incompatible, Kind, Memento, Unsavable, check_name_and_versions
 
 # Type checkers cannot derive a result type from these, such as `A | B`. A class is deliberately not among them, so that
 # a function for the wrong class matches no overload.
 type TypeExpression = UnionType | _SpecialForm | TypeAliasType
-type DeferredChecks = list[Iterator[bool | None]]
-"""Checks that the caller runs incrementally. Each yields None between its steps, and True if it succeeds."""
-DEFERRED_CHECK_BYTES_MIN: Final = 256 << 10  # checking a payload of this size takes milliseconds
 
 
 class Codec[S](Protocol):
@@ -128,22 +136,6 @@ class VersionedCodec:
             )
 
 
-@contextmanager
-def explain_encoding_errors(value: Any, name: str) -> Iterator[Callable[[Any], Any]]:
-    """Converts encoding errors in the block to Unsavable, with the path of the cause. Yields the `enc_hook` to use."""
-    rejected_values: list[Any] = []
-
-    def reject(child: Any) -> Any:
-        rejected_values.append(child)
-        raise TypeError(type(child).__qualname__)
-
-    try:
-        yield reject
-    except (TypeError, ValueError, OverflowError, RecursionError, msgspec.MsgspecError) as error:
-        message, path = diagnostics.explain_error(value, name, error, rejected_values)
-        raise Unsavable(message, path=path) from error
-
-
 def encode_payload(format_module: Any, value: Any, name: str) -> bytes:
     """Encodes a value with `msgspec.msgpack` or `msgspec.json`. Raises Unsavable with the path of a value that can't
     be encoded."""
@@ -209,6 +201,7 @@ class _TypedCodec[S](VersionedCodec):
         self._fingerprint = fingerprint(root)
         self._renames = FieldRenamer(root, renamed or {})
         self._defaults = DefaultsFiller(root)
+        self._unstable_types = declared_unstable_types(root)
         self._requires_exact_class = isinstance(kind, type)
         self._decode = self._format.Decoder(self._mirror.saved_type).decode
         self._proof: RoundTripProof | None = None
@@ -238,10 +231,12 @@ class _TypedCodec[S](VersionedCodec):
         """
         return self.pack_soon(state, None)
 
-    def pack_soon(self, state: S, later: DeferredChecks | None) -> Memento:
+    def pack_soon(self, state: S, later: DeferredChecks | None, *, may_be_plain: bool = False) -> Memento:
         """Like `pack`, but appends the slow check of a large state to `later` instead of running it.
 
-        The memento is then valid only if that check yields True.
+        The memento is then valid only if that check yields True. With `may_be_plain`, a state that has times with
+        zones is stored as plain values. Only that encoding keeps the name of a zone, but the codecs of release 0.13.0
+        cannot read it.
         """
         if self._requires_exact_class and type(state) is not self.kind:
             raise Unsavable(f"{self.name} must be a {self.kind.__name__}, got {type(state).__qualname__}")
@@ -254,6 +249,11 @@ class _TypedCodec[S](VersionedCodec):
         payload = encode_payload(self._format, saved_state, self.name)
         if self._defaults.fill(saved_state):
             payload = encode_payload(self._format, saved_state, self.name)
+        if self._unstable_types and (unstable_types := self._find_unstable_types(saved_state, payload)):
+            if may_be_plain and datetime in unstable_types and (memento := self._pack_with_zones(saved_state)):
+                return memento
+            with explain_encoding_errors(saved_state, self.name):
+                payload = self._format.encode(to_stable_form(saved_state))
         if self._checked and self._proof is not None:
             proof_steps = prove_round_trip(saved_state, self._proof)
             if later is not None and len(payload) >= DEFERRED_CHECK_BYTES_MIN:
@@ -264,11 +264,30 @@ class _TypedCodec[S](VersionedCodec):
             self._check_round_trip(saved_state, payload)
         return self._memento(payload)
 
-    def _check_round_trip(self, saved_state: Any, payload: bytes) -> None:
+    def _find_unstable_types(self, saved_state: Any, payload: bytes) -> set[type]:
+        types = self._unstable_types
+        if datetime in types and (self._kind is Kind.JSON or not may_have_timestamps(payload)):
+            types -= {datetime}
+        return find_unstable_types([saved_state], types)
+
+    def _pack_with_zones(self, saved_state: Any) -> Memento | None:
+        """Returns None if plain values cannot represent the state, as when the keys of a dict are objects."""
+        try:
+            payload = encode_with_zones(saved_state, self.name)
+            self._check_round_trip(saved_state, payload, Kind.PLAIN)
+        except Unsavable:
+            return None
+        return Memento(kind=Kind.PLAIN, schema=self.name, version=1, fingerprint=NO_SCHEMA, payload=payload)
+
+    def is_plain_form(self, memento: Memento) -> bool:
+        """Returns whether a memento holds this codec's class as plain values; see `pack_soon`."""
+        return memento.kind is Kind.PLAIN and self._kind is Kind.STRUCT and memento.schema == self.name
+
+    def _check_round_trip(self, saved_state: Any, payload: bytes, kind: Kind | None = None) -> None:
         """Decodes `payload`, and raises Unsavable if the result differs from `saved_state`."""
         mirror = self._mirror
         try:
-            loaded_state = self._decode(payload)
+            loaded_state = unpack_plain(payload, mirror.saved_type) if kind is Kind.PLAIN else self._decode(payload)
         except msgspec.MsgspecError as error:
             raise Unsavable(f"{self.name} is not of the declared types: {self._error_text(error)}") from error
         if mirror.from_mirror is not None and mirror.to_mirror is not None:
@@ -286,11 +305,16 @@ class _TypedCodec[S](VersionedCodec):
 
     def unpack(self, memento: Memento) -> S:
         """Decodes a new state. Raises DamagedMemento, or Incompatible with the field and the versions."""
-        self._check_readable(memento)
+        is_plain = self.is_plain_form(memento)
+        self._check_readable(replace(memento, kind=self._kind, fingerprint=self._fingerprint) if is_plain else memento)
         try:
             if memento.version > self.version and memento.reads_from >= FIRST_RENAME_VERSION:
                 self._renames.check_newer(self._format.decode(memento.payload), memento)
-            if self._renames and self._may_have_old_names(memento):
+            if is_plain:
+                plain_data = unpack_plain(memento.payload)
+                plain_data = self._renames(plain_data, report_two_names) if self._renames else plain_data
+                saved_state = msgspec.convert(plain_data, self._mirror.saved_type)
+            elif self._renames and self._may_have_old_names(memento):
                 # A newer version may have reused an old name for another field.
                 on_two_names = None if memento.version > self.version else report_two_names
                 plain_data = self._renames(self._format.decode(memento.payload), on_two_names)
@@ -302,7 +326,7 @@ class _TypedCodec[S](VersionedCodec):
                 f"{self._error_text(error)}: the memento has version {memento.version}, but this code has version "
                 f"{self.version}"
             ) from error
-        except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+        except (msgspec.MsgspecError, ValueError, RecursionError) as error:
             raise DamagedMemento(f"{self.name}: the payload can't be read: {error}") from error
         self._defaults.complete_pydantic_dataclasses(saved_state)
         from_mirror = self._mirror.from_mirror

@@ -10,9 +10,9 @@ from lastgood.encoding.classes.defaults import COLLECTION_TYPES
 from lastgood.encoding.classes.mirrors import is_model
 from lastgood.encoding.classes.models import accepted_names
 from lastgood.encoding.classes.schema import default_of_field
+from lastgood.encoding.classes.stable_forms import field_names
 from lastgood.encoding.fields.items import ID_FIELDS, is_id
 from lastgood.encoding.preserving.origins import MISSING, Origin, content_key, get_field, resolve_type
-from lastgood.encoding.preserving.rebuilding import field_names
 
 
 def _without_root_model(value: Any) -> Any:

@@ -599,13 +599,22 @@ async def test_only_one_copy_of_a_default_fills_the_space(room: lastgood.Space, 
         await room.save(second)
 
 
-@pytest.mark.parametrize("default", [object(), {"lock": threading.Lock()}], ids=["sentinel", "uncopyable"])
-async def test_default_without_an_equal_copy_is_returned_itself(room: lastgood.Space, default: Any) -> None:
+@pytest.mark.parametrize("default", [object(), dataclasses.MISSING, threading.Lock()], ids=["object", "class", "lock"])
+async def test_sentinel_default_is_returned_itself(room: lastgood.Space, default: Any) -> None:
     assert await room.load(default=default) is default
 
 
+@pytest.mark.parametrize("member", [object(), threading.Lock(), Purse(0)], ids=["sentinel", "lock", "no eq"])
+async def test_default_without_an_equal_copy_is_not_shared(room: lastgood.Space, member: Any) -> None:
+    default = {"bag": [], "member": member}
+    state = await room.load(default=default)
+    state["bag"].append("sword")
+    assert default["bag"] == []
+    assert (state["member"] is member) != isinstance(member, Purse)
+
+
 @pytest.mark.parametrize("read", ["load", "get"])
-@pytest.mark.parametrize("default", [object(), ..., Purse(0)], ids=["object", "ellipsis", "no eq"])
+@pytest.mark.parametrize("default", [object(), ...], ids=["object", "ellipsis"])
 async def test_only_one_value_from_a_shared_default_is_saved(room: lastgood.Space, read: str, default: Any) -> None:
     other = await room.store.space(room.name)
     for handle in (room, other):
@@ -616,7 +625,7 @@ async def test_only_one_value_from_a_shared_default_is_saved(room: lastgood.Spac
             await handle.save(["bob"], base=default)
 
 
-async def test_uncopied_default_of_one_load_stays_current(room: lastgood.Space) -> None:
+async def test_default_without_eq_of_one_load_stays_current(room: lastgood.Space) -> None:
     purse = await room.load(Purse, default=Purse(0))
     for purse.coins in range(3):
         await room.save(dataclasses.asdict(purse), base=purse)

@@ -1,0 +1,168 @@
+"""Handles the two kinds of values that msgspec does not encode faithfully, which this module calls *unstable*.
+
+It writes a set in the order of iteration, which differs between processes. In msgpack, it converts a time that has a
+zone to UTC. The *stable form* of a value is plain data with sorted lists in place of sets, and without such times.
+"""
+
+import dataclasses
+from collections.abc import Callable, Collection, Iterable
+from datetime import UTC, datetime, timedelta
+from enum import Enum
+from functools import lru_cache
+from gc import get_referents
+from itertools import chain, repeat
+from operator import attrgetter
+from types import NoneType
+from typing import Any, Final
+
+import msgspec
+from msgspec import inspect
+
+from lastgood.encoding.classes.defaults import COLLECTION_TYPES, child_types
+
+UNSTABLE_TYPES: Final = frozenset[type]({set, datetime})  # `set` also stands for `frozenset`
+_SCALAR_TYPES: Final = frozenset({NoneType, bool, int, float, str, bytes})
+_TIMESTAMP_HEADERS: Final = (b"\xd6\xff", b"\xd7\xff", b"\xc7\x0c\xff")
+_tzinfo_of: Final = attrgetter("tzinfo")
+
+
+@lru_cache(maxsize=256)
+def field_names(cls: Any) -> list[tuple[str, str]] | None:
+    """Returns the attribute name and the stored name of each field, or None if the class is not saved by fields."""
+    if issubclass(cls, msgspec.Struct):
+        return list(zip(cls.__struct_fields__, cls.__struct_encode_fields__, strict=True))
+    fields = dataclasses.fields(cls) if dataclasses.is_dataclass(cls) else getattr(cls, "__attrs_attrs__", None)
+    return None if fields is None else [(field.name, field.name) for field in fields]
+
+
+def declared_unstable_types(root: inspect.Type) -> frozenset[type]:
+    """Returns those of UNSTABLE_TYPES that a declared type can hold. A set in `Any` would not be loaded as a set."""
+    types = set[type]()
+    visited_ids = set[int]()
+    pending = [root]
+    while pending:
+        node = pending.pop()
+        if id(node) in visited_ids:
+            continue
+        visited_ids.add(id(node))
+        if isinstance(node, inspect.SetType | inspect.FrozenSetType):
+            types.add(set)
+        elif isinstance(node, inspect.DateTimeType | inspect.AnyType):
+            types.add(datetime)
+        elif isinstance(node, inspect.Metadata):
+            pending.append(node.type)
+        elif isinstance(node, inspect.NamedTupleType):
+            pending += [field.type for field in node.fields]
+        pending += [child for _, child in child_types(node)]
+    return frozenset(types)
+
+
+@lru_cache(maxsize=1024)
+def _fields_that_can_hold(cls: Any, types: frozenset[type]) -> list[str]:
+    try:
+        fields = inspect.type_info(cls).fields  # type: ignore[attr-defined]
+    except AttributeError, NameError, TypeError, RecursionError:  # the class is only saved, and never decoded
+        return [name for name, _ in field_names(cls) or ()]
+    return [field.name for field in fields if types & declared_unstable_types(field.type)]
+
+
+def can_be_unstable(cls: Any) -> bool:
+    """Returns whether a class has fields that can hold an unstable value."""
+    return bool(field_names(cls) and _fields_that_can_hold(cls, UNSTABLE_TYPES))
+
+
+def may_have_timestamps(payload: bytes) -> bool:
+    """Returns False if a msgpack payload certainly has no time with a zone."""
+    return b"\xff" in payload and any(header in payload for header in _TIMESTAMP_HEADERS)
+
+
+def are_naive_or_utc(times: Iterable[datetime]) -> bool:
+    zones = list(map(_tzinfo_of, times))  # some zones are not hashable
+    utc_count = zones.count(UTC)
+    return utc_count == len(zones) or utc_count + zones.count(None) == len(zones)
+
+
+def find_unstable_types(values: list[Any], types: frozenset[type] = UNSTABLE_TYPES) -> set[type]:
+    """Returns those of `types` of which there are unstable instances within `values`, which must have no cycles.
+
+    It processes whole lists of values in C, and skips the fields whose declared types rule such instances out.
+    """
+    unstable_types = set[type]()
+    pending = [values]
+    while pending and not unstable_types >= types:
+        column = pending.pop()
+        classes: set[Any] = set(map(type, column))
+        for cls in classes - _SCALAR_TYPES:
+            items = column if len(classes) == 1 else [value for value in column if type(value) is cls]
+            if cls is datetime:
+                if not are_naive_or_utc(items):
+                    unstable_types.add(datetime)
+            elif cls is dict or cls in COLLECTION_TYPES:
+                if cls in (set, frozenset) and max(map(len, items)) > 1:
+                    unstable_types.add(set)
+                pending.append(get_referents(*items))  # omits the keys of a dict if they are all strings
+            elif issubclass(cls, dict):
+                pending.append([*chain.from_iterable(items), *chain.from_iterable(map(dict.values, items))])
+            elif issubclass(cls, COLLECTION_TYPES):
+                pending.append(list(chain.from_iterable(items)))
+            elif field_names(cls):
+                names = _fields_that_can_hold(cls, types)
+                pending += [list(map(getattr, items, repeat(name), repeat(None))) for name in names]
+    return unstable_types & types
+
+
+def with_offset(time: datetime) -> datetime | str:
+    """Returns a time as RFC 3339 text, which every release loads with its UTC offset. Raises ValueError."""
+    offset = time.utcoffset()
+    if offset and offset % timedelta(minutes=1):
+        raise ValueError(f"the UTC offset of {time} has seconds, which cannot be stored; convert the time to UTC")
+    return time.isoformat() if offset else time
+
+
+def to_stable_form(value: Any, convert_zoned_time: Callable[[datetime], Any] = with_offset) -> Any:
+    """Returns a value that msgspec encodes like `value`, except for its unstable parts. It must have no cycles."""
+
+    def convert(value: Any) -> Any:
+        cls: Any = type(value)
+        if cls is datetime:
+            return value if value.tzinfo in (None, UTC) else convert_zoned_time(value)
+        if isinstance(value, dict):
+            return {
+                key if type(key) is str else convert_key(key): item if type(item) in _SCALAR_TYPES else convert(item)
+                for key, item in value.items()
+            }
+        if isinstance(value, COLLECTION_TYPES):
+            items = in_stable_order(value) if isinstance(value, set | frozenset) else value
+            return [item if type(item) in _SCALAR_TYPES else convert(item) for item in items]
+        if (names := field_names(cls)) is None:
+            return value
+        config = getattr(cls, "__struct_config__", None)
+        fields = {config.tag_field: config.tag} if config and config.tag is not None else {}
+        for name, stored_name in names:
+            if (item := getattr(value, name, msgspec.UNSET)) is not msgspec.UNSET:
+                fields[stored_name] = item if type(item) in _SCALAR_TYPES else convert(item)
+        return list(fields.values()) if config and config.array_like else fields
+
+    def convert_key(key: Any) -> Any:
+        """The result must be hashable, so an object stays as it is."""
+        if isinstance(key, tuple | frozenset):
+            return tuple(map(convert_key, in_stable_order(key) if isinstance(key, frozenset) else key))
+        return convert(key) if type(key) is datetime else key
+
+    return convert(value)
+
+
+def in_stable_order(members: Collection[Any]) -> list[Any]:
+    """Sorts the members of a set, or their plain data, in the same way in every process."""
+    is_uniform = set(map(type, members)) in ({str}, {int})
+    return sorted(members) if is_uniform else sorted(members, key=_sort_key)
+
+
+def _sort_key(member: Any) -> tuple[int, Any]:
+    if isinstance(member, Enum):
+        member = member.value
+    if isinstance(member, int | float) and member == member:  # NaN has no order
+        return 0, member
+    if isinstance(member, str | datetime):
+        return 1, str(member)
+    return 2, repr(to_stable_form(member, str))

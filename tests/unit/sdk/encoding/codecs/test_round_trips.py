@@ -1,0 +1,245 @@
+"""A save stores a value so that it loads equal and behaves the same, or it raises Unsavable."""
+
+import dataclasses
+import os
+import subprocess
+import sys
+import threading
+from collections import deque
+from contextlib import suppress
+from datetime import UTC, date, datetime, timedelta, timezone
+from decimal import Decimal
+from typing import Annotated, Any
+from uuid import UUID
+from zoneinfo import ZoneInfo
+
+import msgspec
+import pydantic
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from lastgood import JsonCodec, StructCodec, Unsavable
+from lastgood.encoding.codecs.anything import pack_anything, repack_with_schema, unpack_anything
+from lastgood.encoding.codecs.copies import copy_state
+from lastgood.encoding.codecs.stored_shape import decode_as_saved
+from lastgood.encoding.frame import Kind
+from tests.unit.sdk.encoding.preserving.attempts import as_json, change
+
+BERLIN = ZoneInfo("Europe/Berlin")
+REWARD_TIME = datetime(2027, 3, 27, 0, 30, tzinfo=BERLIN)  # the day before daylight saving time begins
+BADGES = {"alpha", "beta", "gamma", "delta", "omega", "sigma"}
+
+ZONES = st.sampled_from([None, UTC, BERLIN, ZoneInfo("Europe/London"), timezone(timedelta(hours=-3, minutes=-30))])
+TIMES = st.datetimes(datetime(1970, 1, 2), datetime(2100, 1, 1), timezones=ZONES, allow_imaginary=False).map(
+    lambda time: time.replace(fold=0) if time.utcoffset() == time.replace(fold=0).utcoffset() else time
+)
+INTEGERS = st.integers(-(2**63), 2**63)
+# Each of these must be accepted in every form of state.
+ORDINARY_VALUES: dict[Any, st.SearchStrategy[Any]] = {
+    datetime: TIMES,
+    datetime | None: st.none() | TIMES,
+    list[datetime]: st.lists(TIMES, max_size=3),
+    dict[str, list[datetime]]: st.dictionaries(st.text(max_size=2), st.lists(TIMES, max_size=2), max_size=3),
+    dict[datetime, int]: st.dictionaries(TIMES, INTEGERS, max_size=1),
+    set[str]: st.sets(st.text(max_size=3)),
+    list[frozenset[int]]: st.lists(st.frozensets(INTEGERS), max_size=3),
+    set[tuple[int, str]]: st.sets(st.tuples(INTEGERS, st.text(max_size=2))),
+    set[UUID]: st.sets(st.uuids(), max_size=3),
+    Decimal: st.decimals(allow_nan=False, allow_infinity=False),
+    date: st.dates(),
+}
+SCALARS = st.none() | st.booleans() | st.integers() | st.floats(allow_nan=False) | st.text(max_size=2) | TIMES
+# These may be refused.
+UNUSUAL_VALUES: dict[Any, st.SearchStrategy[Any]] = {
+    float: st.floats(),
+    datetime: st.datetimes(datetime(1800, 1, 1), datetime(1900, 1, 1), timezones=st.just(BERLIN)),
+    Any: st.recursive(
+        SCALARS | st.sets(st.integers()) | st.decimals(allow_nan=False) | st.uuids(),
+        lambda children: st.lists(children, max_size=3) | st.dictionaries(st.text(max_size=2), children, max_size=3),
+        max_leaves=5,
+    ),
+}
+FORMS = ["dict", "dataclass", "Struct", "model", "StructCodec", "JsonCodec"]
+
+
+def behaviour(value: Any, *, has_zone_names: bool) -> Any:
+    """Returns what a program can observe, including what `==` ignores."""
+    if isinstance(value, datetime):
+        return value.isoformat(), getattr(value.tzinfo, "key", None) if has_zone_names else None
+    if isinstance(value, dict):
+        return dict, behaviour([[*item] for item in value.items()], has_zone_names=has_zone_names)
+    if isinstance(value, list | tuple | set | frozenset):
+        items = [behaviour(item, has_zone_names=has_zone_names) for item in value]
+        return type(value), sorted(items, key=repr) if isinstance(value, set | frozenset) else items
+    return repr(value)
+
+
+def round_trip_in(form: str, declared_type: Any):
+    """Returns a function that saves a value in a state of this form, and loads it."""
+    fields = [("value", declared_type)]
+    if form == "dict":
+        return lambda value: unpack_anything(pack_anything({"value": value}))["value"]
+    if form == "model":
+        cls = pydantic.create_model("State", value=(declared_type, ...))
+    else:
+        cls = (msgspec.defstruct if form == "Struct" else dataclasses.make_dataclass)("State", fields)
+    if form == "dataclass in a list":
+        return lambda value: unpack_anything(pack_anything([cls(value)]), list[cls])[0].value
+    if form.endswith("Codec"):
+        codec = (JsonCodec if form == "JsonCodec" else StructCodec)(cls, version=1)
+        return lambda value: codec.unpack(codec.pack(cls(value))).value
+    return lambda value: unpack_anything(pack_anything(cls(value=value)), cls).value
+
+
+def check_round_trips(form: str, values_by_type: dict[Any, Any], *accepted_errors: type[Exception]) -> None:
+    round_trips = {declared_type: round_trip_in(form, declared_type) for declared_type in values_by_type}
+    has_zone_names = not form.endswith("Codec")  # a codec keeps the UTC offset
+
+    @settings(max_examples=150, deadline=None)
+    @given(st.one_of(st.tuples(st.just(declared_type), values) for declared_type, values in values_by_type.items()))
+    def check(example: tuple[Any, Any]) -> None:
+        declared_type, value = example
+        with suppress(*accepted_errors):
+            loaded = round_trips[declared_type](value)
+            assert behaviour(loaded, has_zone_names=has_zone_names) == behaviour(value, has_zone_names=has_zone_names)
+
+    check()
+
+
+@pytest.mark.parametrize("form", [*FORMS, "dataclass in a list"])
+def test_ordinary_value_loads_as_it_was_saved(form: str) -> None:
+    check_round_trips(form, ORDINARY_VALUES)
+
+
+@pytest.mark.parametrize("form", FORMS)
+def test_unusual_value_loads_as_it_was_saved_or_is_refused(form: str) -> None:
+    check_round_trips(form, UNUSUAL_VALUES, Unsavable)
+
+
+@dataclasses.dataclass
+class Player:
+    gold: int
+    last_reward: datetime
+    badges: set[str] = dataclasses.field(default_factory=set)
+
+
+def earn(player: Player) -> None:
+    player.gold += 1
+
+
+def pay_reward(player: Player) -> None:
+    player.last_reward = REWARD_TIME
+
+
+def test_state_in_utc_keeps_its_schema_and_encoding() -> None:
+    player = Player(0, REWARD_TIME.astimezone(UTC))
+    memento = pack_anything(player)
+    assert (memento.kind, memento.payload) == (Kind.STRUCT, msgspec.msgpack.encode(player))
+
+
+@pytest.mark.parametrize("undeclared", [{}, {"pet": "cat"}], ids=["declared", "undeclared"])
+def test_change_keeps_the_zones_of_new_and_untouched_times(undeclared: dict[str, str]) -> None:
+    stored = change(
+        pack_anything(Player(0, datetime(2027, 1, 1, tzinfo=UTC))), None, lambda data: data.update(undeclared)
+    )
+    stored = change(change(stored, Player, pay_reward), Player, earn)
+    assert unpack_anything(stored, Player).last_reward.tzinfo is BERLIN
+    assert undeclared.items() <= unpack_anything(stored).items()
+
+
+@pytest.mark.parametrize("codec_class", [StructCodec, JsonCodec])
+@pytest.mark.parametrize("uses_codec", [False, True])
+def test_state_of_a_codec_keeps_its_schema_and_the_offsets(codec_class: Any, uses_codec: bool) -> None:
+    codec = codec_class(Player, version=2)
+    stored = change(codec.pack(Player(0, datetime(2027, 1, 1))), None, lambda data: data.update(pet="cat"))
+    kind = codec if uses_codec else Player
+    stored = change(change(stored, kind, pay_reward), kind, earn)
+    assert (stored.kind, stored.version) == (codec._kind, 2)
+    assert codec.unpack(stored).last_reward.isoformat() == REWARD_TIME.isoformat()
+
+
+def test_time_that_a_node_writes_into_a_typed_state_keeps_its_offset() -> None:
+    stored = repack_with_schema(pack_anything(Player(0, datetime(2027, 1, 1))), {"gold": 1, "last_reward": REWARD_TIME})
+    assert unpack_anything(stored, Player).last_reward.isoformat() == REWARD_TIME.isoformat()
+
+
+@pytest.mark.parametrize("version", [1, 2])
+def test_codec_reads_a_class_that_was_saved_with_zones(version: int) -> None:
+    player = Player(5, REWARD_TIME, BADGES)
+    codec = StructCodec(Player, version=version)
+    for loaded in codec.unpack(pack_anything(player)), decode_as_saved(pack_anything(player), codec):
+        assert loaded == player and loaded.last_reward.tzinfo is BERLIN
+
+
+def test_objects_as_keys_limit_a_zone_to_its_offset() -> None:
+    position = dataclasses.make_dataclass("Position", [("x", int)], frozen=True)
+    world = dataclasses.make_dataclass("World", [("planted", dict[position, datetime])])
+    loaded = unpack_anything(pack_anything(world({position(1): REWARD_TIME})), world)
+    assert loaded.planted[position(1)].isoformat() == REWARD_TIME.isoformat()
+    with pytest.raises(Unsavable):
+        pack_anything([world({position(1): REWARD_TIME})])
+
+
+class Guild(pydantic.BaseModel):
+    badges: set[str]
+    teams: set[frozenset[str]]
+
+
+def states_with_sets() -> list[bytes]:
+    player = Player(0, datetime(2027, 1, 1), set(BADGES))
+    guild = Guild(badges=BADGES, teams={frozenset({badge, "a"}) for badge in BADGES})
+    stored_player = {"gold": 0, "last_reward": "2027-01-01T00:00:00", "badges": sorted(BADGES)}
+    mementos = [
+        *map(pack_anything, [player, [player], Player(0, REWARD_TIME, set(BADGES)), guild, guild.model_dump()]),
+        *(codec_class(Player, version=1).pack(player) for codec_class in (StructCodec, JsonCodec)),
+        change(as_json({"badges": sorted(BADGES), "teams": []}), Guild, lambda state: state.badges.add("a")),
+    ]
+    for pack in as_json, pack_anything:
+        for data in stored_player, stored_player | {"pet": "cat"}:
+            mementos += [
+                change(pack(data), Player, earn),
+                change(pack([data]), list[Player], lambda players: earn(players[0])),
+            ]
+    return list(map(bytes, mementos))
+
+
+def test_equal_sets_have_equal_bytes_in_every_process() -> None:
+    program = f"from {__name__} import states_with_sets; print(states_with_sets())"
+    printed = subprocess.check_output(
+        [sys.executable, "-c", program], env=os.environ | {"PYTHONHASHSEED": "7"}, text=True
+    )
+    assert printed.strip() == str(states_with_sets())
+
+
+class Chat(pydantic.BaseModel):
+    lines: deque[str] = pydantic.Field(default_factory=lambda: deque(maxlen=3))
+
+
+class CappedChat(pydantic.BaseModel):
+    lines: Annotated[deque[str], pydantic.AfterValidator(lambda items: deque(items, maxlen=3))] = deque(maxlen=3)
+
+
+def test_deque_that_would_lose_its_limit_is_refused() -> None:
+    with pytest.raises(Unsavable, match=r"Chat\.lines: .* maxlen=3"):
+        pack_anything({"room": Chat()})
+    with pytest.raises(Unsavable, match="maxlen=3"):
+        change(as_json({}), Chat, lambda chat: chat.lines.append("hello"))
+    assert unpack_anything(pack_anything(Chat(lines=deque("abcd"))), Chat).lines == deque("abcd")
+
+
+@pytest.mark.parametrize("stored", [pack_anything(CappedChat()), as_json({})], ids=["msgpack", "json"])
+def test_deque_whose_validator_sets_its_limit_stays_capped(stored: Any) -> None:
+    for line in "abcde":
+        stored = change(stored, CappedChat, lambda chat, line=line: chat.lines.append(line))
+    assert unpack_anything(stored) == {"lines": ["c", "d", "e"]}
+
+
+def test_copy_of_a_model_shares_only_its_lock() -> None:
+    class Room(pydantic.BaseModel):
+        bag: list[str] = []
+        _lock: Any = pydantic.PrivateAttr(default_factory=threading.Lock)
+
+    room = Room()
+    duplicate = copy_state(room)
+    assert duplicate.bag is not room.bag and duplicate._lock is room._lock
