@@ -8,6 +8,7 @@ import dataclasses
 from collections.abc import Iterator
 from datetime import UTC, datetime, time, timedelta
 from itertools import chain, repeat
+from operator import attrgetter
 from typing import Any, Final
 
 import msgspec
@@ -85,6 +86,8 @@ def _child_columns(cls: type, saved_values: list[Any], loaded_values: list[Any])
             lookup.get(value) for lookup, values in zip(lookups, saved_values, strict=True) for value in values
         ]
         yield list(chain.from_iterable(saved_values)), loaded_members
+    elif cls is datetime and set(map(id, map(attrgetter("tzinfo"), chain(saved_values, loaded_values)))) == {id(UTC)}:
+        return  # `==` is reliable in UTC, and much faster
     elif cls in (datetime, time):
         yield list(map(instant_key, saved_values)), list(map(instant_key, loaded_values))
     elif issubclass(cls, msgspec.Struct) or dataclasses.is_dataclass(cls):

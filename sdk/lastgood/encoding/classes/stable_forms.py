@@ -10,7 +10,7 @@ from datetime import UTC, datetime, timedelta
 from enum import Enum
 from functools import lru_cache
 from gc import get_referents
-from itertools import chain, repeat
+from itertools import chain, groupby, repeat
 from operator import attrgetter
 from types import NoneType
 from typing import Any, Final
@@ -21,8 +21,8 @@ from msgspec import inspect
 from lastgood.encoding.classes.defaults import COLLECTION_TYPES, child_types
 
 UNSTABLE_TYPES: Final = frozenset[type]({set, datetime})  # `set` also stands for `frozenset`
+ONLY_SETS: Final = frozenset[type]({set})
 _SCALAR_TYPES: Final = frozenset({NoneType, bool, int, float, str, bytes})
-_TIMESTAMP_HEADERS: Final = (b"\xd6\xff", b"\xd7\xff", b"\xc7\x0c\xff")
 _tzinfo_of: Final = attrgetter("tzinfo")
 
 
@@ -66,14 +66,20 @@ def _fields_that_can_hold(cls: Any, types: frozenset[type]) -> list[str]:
     return [field.name for field in fields if types & declared_unstable_types(field.type)]
 
 
+def columns_that_can_hold(cls: Any, objects: list[Any], types: frozenset[type]) -> list[list[Any]]:
+    """Returns the values of each field that can hold one of `types`, with None where a field was never set."""
+    return [list(map(getattr, objects, repeat(name), repeat(None))) for name in _fields_that_can_hold(cls, types)]
+
+
+@lru_cache(maxsize=256)
 def can_be_unstable(cls: Any) -> bool:
     """Returns whether a class has fields that can hold an unstable value."""
     return bool(field_names(cls) and _fields_that_can_hold(cls, UNSTABLE_TYPES))
 
 
 def may_have_timestamps(payload: bytes) -> bool:
-    """Returns False if a msgpack payload certainly has no time with a zone."""
-    return b"\xff" in payload and any(header in payload for header in _TIMESTAMP_HEADERS)
+    """Returns False if a msgpack payload lacks the three headers with which an aware time can begin."""
+    return b"\xff" in payload and (b"\xd7\xff" in payload or b"\xd6\xff" in payload or b"\x0c\xff" in payload)
 
 
 def are_naive_or_utc(times: Iterable[datetime]) -> bool:
@@ -91,7 +97,7 @@ def find_unstable_types(values: list[Any], types: frozenset[type] = UNSTABLE_TYP
     pending = [values]
     while pending and not unstable_types >= types:
         column = pending.pop()
-        classes: set[Any] = set(map(type, column))
+        classes: set[Any] = {cls for cls, _ in groupby(column, type)}  # faster than a set of all types
         for cls in classes - _SCALAR_TYPES:
             items = column if len(classes) == 1 else [value for value in column if type(value) is cls]
             if cls is datetime:
@@ -106,8 +112,7 @@ def find_unstable_types(values: list[Any], types: frozenset[type] = UNSTABLE_TYP
             elif issubclass(cls, COLLECTION_TYPES):
                 pending.append(list(chain.from_iterable(items)))
             elif field_names(cls):
-                names = _fields_that_can_hold(cls, types)
-                pending += [list(map(getattr, items, repeat(name), repeat(None))) for name in names]
+                pending += columns_that_can_hold(cls, items, types)
     return unstable_types & types
 
 

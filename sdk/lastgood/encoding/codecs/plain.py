@@ -10,7 +10,7 @@ from decimal import Decimal
 from enum import Enum
 from functools import lru_cache
 from gc import get_referents
-from itertools import chain, compress
+from itertools import chain
 from types import NoneType
 from typing import Any, Final
 from uuid import UUID
@@ -28,7 +28,16 @@ from lastgood.encoding.checks.proving import (
     split_into_columns,
 )
 from lastgood.encoding.classes.mirrors import has_fields, is_model
-from lastgood.encoding.classes.stable_forms import can_be_unstable, find_unstable_types, in_stable_order, to_stable_form
+from lastgood.encoding.classes.stable_forms import (
+    ONLY_SETS,
+    UNSTABLE_TYPES,
+    can_be_unstable,
+    columns_that_can_hold,
+    find_unstable_types,
+    in_stable_order,
+    may_have_timestamps,
+    to_stable_form,
+)
 from lastgood.encoding.frame import FINGERPRINT_BYTES, Kind, Memento
 from lastgood.process.listing import AwaitedListing
 
@@ -53,10 +62,10 @@ def pack_plain(value: Any, name: str, *, exact: bool = False, deferred_checks: D
             kind = Kind.STRUCT
             payload = msgspec.msgpack.encode(value)
             if deferred_checks is not None and len(payload) >= DEFERRED_CHECK_BYTES_MIN:
-                deferred_checks.append(_check_round_trip(value, exact))
+                deferred_checks.append(_check_round_trip(value, payload, exact))
                 is_native_msgpack = True
             else:
-                is_native_msgpack = any(_check_round_trip(value, exact))
+                is_native_msgpack = any(_check_round_trip(value, payload, exact))
         except TypeError, OverflowError:
             is_native_msgpack = False
         if not is_native_msgpack:
@@ -90,7 +99,7 @@ def _without_string_enum(value: Any) -> Any:
     return value.value if _is_string_enum(cls) else value
 
 
-def _check_round_trip(value: Any, exact: bool) -> Iterator[bool | None]:
+def _check_round_trip(value: Any, payload: bytes, exact: bool) -> Iterator[bool | None]:
     """Yields True if msgpack preserves the whole value without extensions.
 
     It processes *columns*, which are lists of values at the same depth, so that nearly all of the work runs in C. It
@@ -99,6 +108,7 @@ def _check_round_trip(value: Any, exact: bool) -> Iterator[bool | None]:
     pending: list[tuple[int, list[Any]]] = [(1, [value])]
     container_types = {dict, list} if exact else {dict, list, tuple}
     values_since_yield = 0
+    unstable_types = None  # those that the objects in the payload may hold
     while pending:
         depth, column = pending.pop()
         if depth > DEPTH_MAX:
@@ -109,7 +119,8 @@ def _check_round_trip(value: Any, exact: bool) -> Iterator[bool | None]:
             yield None
         if _are_numbers(column):
             continue
-        non_scalar_types = set(map(type, column)) - {*LOSSLESS_TYPES, int}
+        classes = set(map(type, column))
+        non_scalar_types = classes - {*LOSSLESS_TYPES, int}
         if not non_scalar_types:
             continue
         special_types = non_scalar_types - container_types
@@ -118,12 +129,16 @@ def _check_round_trip(value: Any, exact: bool) -> Iterator[bool | None]:
         ):
             return
         if special_types:
-            if object_types := set(filter(can_be_unstable, special_types)):
-                objects = compress(column, map(object_types.__contains__, map(type, column)))
-                if find_unstable_types(list(objects)):
-                    return
             if datetime in special_types and any(type(item) is datetime and item.tzinfo is not UTC for item in column):
                 return
+            for cls in filter(can_be_unstable, special_types):
+                unstable_types = unstable_types or (UNSTABLE_TYPES if may_have_timestamps(payload) else ONLY_SETS)
+                objects = column if len(classes) == 1 else [item for item in column if type(item) is cls]
+                for field_values in columns_that_can_hold(cls, objects, unstable_types):
+                    if find_unstable_types(field_values, unstable_types):
+                        return
+            if special_types == non_scalar_types:
+                continue
             column = [item for item in column if type(item) in container_types]
         children = get_referents(*column)  # omits the keys of a dict if they are all strings
         pending += [(depth + 1, part) for part in split_into_columns(children)]

@@ -19,8 +19,13 @@ from lastgood.api.names import ensure_list
 from lastgood.encoding.checks import diagnostics
 from lastgood.encoding.checks.comparison import are_identical
 from lastgood.encoding.checks.diagnostics import explain_encoding_errors
-from lastgood.encoding.checks.proving import DEFERRED_CHECK_BYTES_MIN, RoundTripProof, build_proof, prove_round_trip
-from lastgood.encoding.checks.proving import DeferredChecks as DeferredChecks
+from lastgood.encoding.checks.proving import (
+    DEFERRED_CHECK_BYTES_MIN,
+    DeferredChecks,
+    RoundTripProof,
+    build_proof,
+    prove_round_trip,
+)
 from lastgood.encoding.classes.declarations import explain_recursive_alias
 from lastgood.encoding.classes.defaults import DefaultsFiller
 from lastgood.encoding.classes.fingerprints import fingerprint, possible_fingerprints
@@ -28,6 +33,8 @@ from lastgood.encoding.classes.mirrors import MirrorBuilder, build_mirror, has_f
 from lastgood.encoding.classes.renames import FIRST_RENAME_VERSION, FieldRenamer, report_two_names
 from lastgood.encoding.classes.schema import describe_type, reject_bytes_fields
 from lastgood.encoding.classes.stable_forms import (
+    ONLY_SETS,
+    UNSTABLE_TYPES,
     declared_unstable_types,
     find_unstable_types,
     may_have_timestamps,
@@ -201,7 +208,9 @@ class _TypedCodec[S](VersionedCodec):
         self._fingerprint = fingerprint(root)
         self._renames = FieldRenamer(root, renamed or {})
         self._defaults = DefaultsFiller(root)
-        self._unstable_types = declared_unstable_types(root)
+        declared_types = declared_unstable_types(root)
+        self._declares_sets = set in declared_types
+        self._may_convert_to_utc = datetime in declared_types and self._kind is Kind.STRUCT
         self._requires_exact_class = isinstance(kind, type)
         self._decode = self._format.Decoder(self._mirror.saved_type).decode
         self._proof: RoundTripProof | None = None
@@ -249,26 +258,25 @@ class _TypedCodec[S](VersionedCodec):
         payload = encode_payload(self._format, saved_state, self.name)
         if self._defaults.fill(saved_state):
             payload = encode_payload(self._format, saved_state, self.name)
-        if self._unstable_types and (unstable_types := self._find_unstable_types(saved_state, payload)):
-            if may_be_plain and datetime in unstable_types and (memento := self._pack_with_zones(saved_state)):
-                return memento
-            with explain_encoding_errors(saved_state, self.name):
-                payload = self._format.encode(to_stable_form(saved_state))
+        is_proven = False  # a proof also rules out zones, which saves the search for them
         if self._checked and self._proof is not None:
             proof_steps = prove_round_trip(saved_state, self._proof)
             if later is not None and len(payload) >= DEFERRED_CHECK_BYTES_MIN:
                 later.append(proof_steps)
-            elif not any(proof_steps):
-                self._check_round_trip(saved_state, payload)
-        elif self._checked:
+                is_proven = True
+            else:
+                is_proven = any(proof_steps)
+        may_have_zones = not is_proven and self._may_convert_to_utc and may_have_timestamps(payload)
+        if may_have_zones or self._declares_sets:
+            unstable_types = find_unstable_types([saved_state], UNSTABLE_TYPES if may_have_zones else ONLY_SETS)
+            if may_be_plain and datetime in unstable_types and (memento := self._pack_with_zones(saved_state)):
+                return memento
+            if unstable_types:
+                with explain_encoding_errors(saved_state, self.name):
+                    payload = self._format.encode(to_stable_form(saved_state))
+        if self._checked and not is_proven:
             self._check_round_trip(saved_state, payload)
         return self._memento(payload)
-
-    def _find_unstable_types(self, saved_state: Any, payload: bytes) -> set[type]:
-        types = self._unstable_types
-        if datetime in types and (self._kind is Kind.JSON or not may_have_timestamps(payload)):
-            types -= {datetime}
-        return find_unstable_types([saved_state], types)
 
     def _pack_with_zones(self, saved_state: Any) -> Memento | None:
         """Returns None if plain values cannot represent the state, as when the keys of a dict are objects."""
