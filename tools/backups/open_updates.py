@@ -104,7 +104,8 @@ async def _changed_spaces(
     moment = str(BeforeUpdate(update.label if is_in_fleet else str(update.id)))
 
     async def compare_with_snapshot(name: str) -> None:
-        with suppress(lastgood.LastgoodError):  # For example, a space that the update has created has no snapshot.
+        # The space may have been created during the update, or deleted since. It then counts as changed.
+        with suppress(lastgood.NotFound, lastgood.OutsideWindow):
             before = await store.ask(GetMoment(space=name, at=moment))
             backup = backups[name]
             if backup.uid == before.uid and (backup.lvc == before.lvc if is_in_fleet else backup.lvc <= before.lvc):

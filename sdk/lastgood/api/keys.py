@@ -244,7 +244,7 @@ class PostKeysRollback(Accountable, kw_only=True):
     """
 
     prefix: KeyPrefix | UnsetType = UNSET
-    key: KeyName | UnsetType = UNSET
+    key: Annotated[KeyName, Meta(min_length=1, max_length=512)] | UnsetType = UNSET
     index: Positive | None = None
     reason: Reason | None = None
     at: Moment | UnsetType = UNSET
