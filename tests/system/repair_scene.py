@@ -7,6 +7,7 @@ import sys
 from datetime import timedelta
 
 from lastgood.client.incomplete import even_if_incomplete
+from lastgood.sync import Store
 
 NUMBERS = itertools.count()
 SCRIPT = """import json, sys
@@ -15,6 +16,14 @@ for case in map(json.loads, sys.stdin):
     print(json.dumps(case))
 """
 COUNTING = shlex.join([sys.executable, "-S", "-c", SCRIPT])
+
+
+def now(store: Store) -> str:
+    """Returns a time that lies between the earlier saves and the later ones."""
+    times = [store.moment_text(timedelta())]
+    while len(set(times)) < 3:
+        times.append(store.moment_text(timedelta()))
+    return sorted(set(times))[1]
 
 
 def less(case):

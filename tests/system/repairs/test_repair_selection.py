@@ -12,8 +12,7 @@ import lastgood
 from lastgood.client.repair import record
 from lastgood.client.repair.thinning import ThinningCheck
 from lastgood.sync import Store
-from tests.system.repair_scene import NUMBERS
-from tests.system.rollbacks.test_wrong_values import now
+from tests.system.repair_scene import NUMBERS, now
 from tests.system.users import User
 
 pytestmark = pytest.mark.cluster

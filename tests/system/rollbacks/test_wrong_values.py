@@ -3,13 +3,13 @@
 import re
 from collections.abc import Iterator
 from contextlib import nullcontext
-from datetime import timedelta
 from typing import Any
 
 import pytest
 
 import lastgood
 from lastgood.sync import Store
+from tests.system.repair_scene import now
 from tests.system.users import User
 
 pytestmark = pytest.mark.cluster
@@ -19,14 +19,6 @@ pytestmark = pytest.mark.cluster
 def store(user: User) -> Iterator[Store]:
     with lastgood.sync.connect(user.endpoints) as store:
         yield store
-
-
-def now(store: Store) -> str:
-    """Returns a time that lies between the earlier saves and the later ones."""
-    times = [store.moment_text(timedelta())]
-    while len(set(times)) < 3:
-        times.append(store.moment_text(timedelta()))
-    return sorted(set(times))[1]
 
 
 def run_refused(user: User, *command: str) -> str:
