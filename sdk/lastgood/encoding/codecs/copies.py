@@ -288,7 +288,7 @@ def _holds_data(value: Any) -> bool:
 
 def _is_sentinel(value: Any) -> bool:
     """Returns whether an object equals only itself, and has no attributes other than names."""
-    if _holds_data(value) or type(value).__eq__ is not object.__eq__:
+    if _holds_data(value) or type(value).__eq__ is not object.__eq__:  # type: ignore[comparison-overlap]
         return False
     attributes = [
         *getattr(value, "__dict__", {}).values(),
