@@ -41,11 +41,11 @@ MATRIX: list[tuple[Any, Any, dict[str, bool | None]]] = [
     (Decimal, Decimal("sNaN"), {"a < 0": None, "a != 0": None, 'a = "5"': False}),
     (datetime, NOON, {'a > "2027-01-05 12:30"': False, "a >= 2027-01-05T12:00Z": True, "a < soon": None}),
     (datetime, NOON.replace(tzinfo=UTC), {"a > 2027-01-05T12:30+01:00": True, 'a < "2028"': True, "a > 5": None}),
-    (datetime, NOON.replace(tzinfo=timezone(timedelta(hours=-5))), {"a < 2027-01-05T13:00Z": False}),
+    (datetime, NOON.replace(tzinfo=timezone(timedelta(hours=-5))), {"a < 2027-01-05T13:00": True}),
     (
         datetime,
         NOON.replace(tzinfo=ZoneInfo("Europe/Berlin")),
-        {"a < 2027-01-05T11:30Z": True},
+        {"a < 2027-01-05T11:30Z": True, "a > 2027-01-05T11:30": True},
     ),
     (date, NOON.date(), {"a < 2027-01-05T00:00": False, 'a >= "20270105"': True, "a = 2027-01-05": True}),
     (time, time(9), {'a > "09:00"': False, 'a < "24:00"': True, "a < now": None, "a < 2027-01-05": None}),
