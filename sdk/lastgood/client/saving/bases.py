@@ -31,6 +31,7 @@ class Refusals:
     loads: LoadCounter
     last_load_count: int
     last_saved_lvc: int  # that of the program's last successful save of the space, as of the previous refusal
+    first_base_hash: int | None  # that of the object's text at the first refusal, if it was the base of another value
     count: int = 1
 
 

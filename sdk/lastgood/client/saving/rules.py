@@ -63,8 +63,7 @@ class SaveRules:
         is_empty = saver.is_empty  # a save in another thread advances its bases first, so this is read first
         recorded = known_states.find(value, self._key)
         last_save = self.last_save if named_base is NO_DEFAULT else None
-        is_from_deleted_space = recorded is not None and 0 < recorded.uid < space.uid
-        if last_save is not None and (recorded is None or recorded.writer is last_save) and not is_from_deleted_space:
+        if last_save is not None and _has_no_base(recorded, last_save, space.uid):
             claim = self._claim_last_save(last_save, recorded, is_empty=is_empty)
         else:
             claim = self._claim_base(value, recorded, named_base, codec, is_empty=is_empty)
@@ -110,7 +109,7 @@ class SaveRules:
         if not is_superseded:
             return _HandleClaim(base, saved, (base, saved), 0)
         is_frozen = type(named_base).__hash__ not in (None, object.__hash__)  # type: ignore[comparison-overlap]
-        return _HandleClaim(base, saved, (saved,), 0, may_refresh_base=not is_frozen)
+        return _HandleClaim(base, saved, (saved,), 0, refreshable_base=None if is_frozen else named_base)
 
     def _refuse_without_base(self, *, is_named: bool) -> NoReturn:
         problem = (
@@ -131,12 +130,12 @@ class _HandleClaim(Claim):
 
     load_count: int = 0  # that of the object's `Refusals` at the call
     replaced: tuple[Any, Base, int] | None = None  # the value, its base before the call, and its size
-    may_refresh_base: bool = False  # the value supersedes a base that the program could refresh in place
+    refreshable_base: Any = None  # a base that the value supersedes, and that the program could refresh in place
 
     @property
     def refused(self) -> Base:
         """The base of the object that a program keeps if it refreshes in place."""
-        return self.base if self.may_refresh_base else self.advanced[0]
+        return self.advanced[0] if self.refreshable_base is None else self.base
 
     def explain_refusal(self, refusal: Refused) -> None:
         base = self.base
@@ -158,15 +157,26 @@ class _HandleClaim(Claim):
     def _count_refusal(self) -> int:
         refused = self.refused
         refusals, saved_lvc = refused.refusals, last_saved_lvc(refused.space, refused.uid)
-        # Requests that share an outdated base are refused in turn, but their retries succeed.
-        if refusals is None or (self.may_refresh_base and refusals.last_saved_lvc != saved_lvc):
+        # Requests that share an outdated base are refused in turn, but leave it unchanged, and their retries succeed.
+        base_hash = None if self.refreshable_base is None else hash(repr(self.refreshable_base))
+        is_shared = refusals is not None and base_hash is not None and refusals.first_base_hash == base_hash
+        if refusals is None or (is_shared and refusals.last_saved_lvc != saved_lvc):
             loads = _load_counters.setdefault(refused.space, LoadCounter())
-            refusals = Refusals(loads, loads.count, saved_lvc)
+            refusals = Refusals(loads, loads.count, saved_lvc, base_hash)
         elif self.load_count > refusals.last_load_count:
             refusals.last_load_count = refusals.loads.count
             refusals.count += 1
         refused.refusals = self.saved.refusals = refusals  # the program may continue with either object
         return refusals.count
+
+
+def _has_no_base(recorded: Base | None, last_save: Base, uid: int) -> bool:
+    """Returns whether a value falls under rule 2, as a constant does that only such handles have saved."""
+    if recorded is None:
+        return True
+    if 0 < recorded.uid < uid:  # filling the successor requires a check of the deletion
+        return recorded.writer is not None and last_save.uid == uid
+    return recorded.writer is last_save
 
 
 def _supersedes(value: Any, base: Any, codec: Codec[Any] | None) -> bool:

@@ -1,8 +1,5 @@
 """Reads fields that another version of a schema has stored under another name.
 
-A memento has no room for a codec's `renamed=`. Such a codec only raises the memento's `reads_from` to 2, which
-excludes version 1 of any release, and tells other older code that a field which it misses may have been renamed.
-
 A `node` is msgspec's description of a type (`msgspec.inspect`).
 """
 
@@ -22,16 +19,6 @@ type TwoNamesHandler = Callable[[type, str, str], None]
 """Receives a class, and two names of one of its fields that have different values. The first takes precedence."""
 
 _log: Final = logging.getLogger("lastgood.load")
-FIRST_RENAME_VERSION: Final = 2  # no field can have got a new name earlier
-_ABSENT: Final = object()
-_STORED_TYPES_BY_NODE: Final[dict[type, tuple[type, ...]]] = {
-    inspect.BoolType: (bool,),
-    inspect.IntType: (int, float),
-    inspect.FloatType: (int, float),
-    inspect.StrType: (str,),
-    inspect.ListType: (list,),
-    inspect.DictType: (dict,),
-}
 
 type _ObjectCheck = Callable[[Any, dict[Any, Any]], None]  # receives the node of a class, and its stored fields
 
@@ -65,7 +52,6 @@ class FieldRenamer:
         self._root = root
         self.new_names_by_class: dict[str, dict[str, str]] = {}
         """For each class name, a map from the old names of its fields to the current ones."""
-        self._never_renamed = {name for name, old_names in renamed.items() if not old_names}
         classes: list[Any] = [node for _, node, _ in walk_type(root, "", "", ()) if isinstance(node, OBJECT_NODES)]
         fields_by_name = {f"{node.cls.__name__}.{field.name}": field for node in classes for field in node.fields}
         for name, old_names in renamed.items():
@@ -94,9 +80,10 @@ class FieldRenamer:
         check = None if on_two_names is None else partial(self._check_two_names, on_two_names)
         return self._rename_within(self._root, plain_data, check)
 
-    def check_newer(self, plain_data: Any, memento: Memento) -> None:
-        """Raises Incompatible if a field would be loaded as its default, although `memento` may have its value."""
-        self._rename_within(self._root, plain_data, partial(self._check_missing_fields, memento))
+    def check_missing_fields(self, plain_data: Any, memento: Memento) -> None:
+        """Raises Incompatible if a class without a version would load a default, although another field may have the
+        value."""
+        self._rename_within(self._root, plain_data, partial(_refuse_missing_field, memento))
 
     def _check_two_names(self, on_two_names: TwoNamesHandler, node: Any, stored: dict[Any, Any]) -> None:
         used_values: dict[str, Any] = {}
@@ -105,21 +92,6 @@ class FieldRenamer:
                 used_value = used_values.setdefault(new_name, stored.get(new_name, stored[old_name]))
                 if used_value is not stored[old_name] and used_value != stored[old_name]:
                     on_two_names(node.cls, new_name, old_name)
-
-    def _check_missing_fields(self, memento: Memento, node: Any, stored: dict[Any, Any]) -> None:
-        new_names = self.new_names_by_class.get(node.cls.__name__, {})
-        unread = {new_names.get(key, key): value for key, value in stored.items()}
-        unread.pop(getattr(node, "tag_field", None), None)
-        missing_fields = [field for field in node.fields if unread.pop(field.encode_name, _ABSENT) is _ABSENT]
-        for field in missing_fields:
-            name = f"{node.cls.__name__}.{field.name}"
-            other_names = [key for key, value in unread.items() if _may_be_value_of(field, value)]
-            if other_names and name not in self._never_renamed:
-                raise Incompatible(
-                    f"{memento.schema}: the memento lacks {name}, which version {memento.version} may have renamed to "
-                    f"{' or '.join(map(repr, other_names))}, so its default could be wrong. Read it with a codec that "
-                    f"has renamed={{{name!r}: {other_names[0]!r}}}, or renamed={{{name!r}: ()}} if it was not renamed"
-                )
 
     def _rename_within(self, node: Any, value: Any, check: _ObjectCheck | None) -> Any:
         if isinstance(node, inspect.UnionType):
@@ -161,9 +133,12 @@ class FieldRenamer:
         }
 
 
-def _may_be_value_of(field: Any, stored_value: Any) -> bool:
-    """Returns False if the value has another type than the field, or loading the default would be right anyway."""
-    stored_types = _STORED_TYPES_BY_NODE.get(type(field.type))
-    if stored_types is not None and type(stored_value) not in stored_types:
-        return False
-    return bool(stored_value != default_of_field(field))
+def _refuse_missing_field(memento: Memento, node: Any, stored: dict[Any, Any]) -> None:
+    declared_names = {getattr(node, "tag_field", None), *(field.encode_name for field in node.fields)}
+    undeclared = {key: value for key, value in stored.items() if key not in declared_names}
+    for field in node.fields if undeclared else ():
+        if field.encode_name not in stored and any(value != default_of_field(field) for value in undeclared.values()):
+            raise Incompatible(
+                f"the state lacks {node.cls.__name__}.{field.name}, and the codec that saved it as {memento.schema!r} "
+                f"version {memento.version} may have renamed that field; read it with a codec of that version or later"
+            )

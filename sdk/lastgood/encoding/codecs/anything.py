@@ -26,7 +26,7 @@ from lastgood.encoding.classes.declarations import explain_recursive_alias
 from lastgood.encoding.classes.defaults import DefaultsFiller
 from lastgood.encoding.classes.fingerprints import fingerprint
 from lastgood.encoding.classes.mirrors import has_fields, is_model
-from lastgood.encoding.classes.renames import FIRST_RENAME_VERSION, FieldRenamer
+from lastgood.encoding.classes.renames import FieldRenamer
 from lastgood.encoding.classes.stable_forms import find_unstable_types, to_stable_form
 from lastgood.encoding.codecs.plain import NO_SCHEMA, pack_plain, unpack_plain
 from lastgood.encoding.codecs.protobuf import ProtobufCodec
@@ -107,8 +107,9 @@ def unpack_anything(memento: Memento, kind: Any = None) -> Any:
             return _to_ndarray(msgspec.msgpack.decode(memento.payload, type=_Array))
         if kind is None:
             return GENERIC_DECODERS[memento.kind](memento.payload)
-        if memento.reads_from >= FIRST_RENAME_VERSION and _is_other_version(kind, memento):
-            FieldRenamer(type_info(kind), {}).check_newer(GENERIC_DECODERS[memento.kind](memento.payload), memento)
+        if memento.reads_from > 1 and _is_other_version(kind, memento):
+            plain_data = GENERIC_DECODERS[memento.kind](memento.payload)
+            FieldRenamer(type_info(kind), {}).check_missing_fields(plain_data, memento)
         value = GENERIC_DECODERS[memento.kind](memento.payload, type=kind, dec_hook=load_model)
         defaults = _defaults_of(kind)
         defaults.complete_pydantic_dataclasses(value)

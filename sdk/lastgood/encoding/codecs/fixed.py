@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
-from lastgood.encoding.classes.renames import FIRST_RENAME_VERSION
 from lastgood.encoding.codecs.structs import VersionedCodec
 from lastgood.encoding.frame import FINGERPRINT_BYTES, DamagedMemento, Incompatible, Kind, Memento, Unsavable
 
@@ -93,7 +92,7 @@ class _RowsCodec[R](VersionedCodec):
         *,
         name: str,
         version: int,
-        renamed: Mapping[str, str | tuple[()]] | None = None,
+        renamed: Mapping[str, str] | None = None,
         defaults: Mapping[str, Any] | None = None,
         reads_from: int = 1,
         readable_from: int | None = None,
@@ -141,21 +140,10 @@ class _RowsCodec[R](VersionedCodec):
                     )
                 sources.append((index, None))
             elif name in self._defaults:
-                if memento.version > self.version and memento.reads_from >= FIRST_RENAME_VERSION and stored_name != ():
-                    self._check_not_renamed(name, layout, versions)
                 sources.append((None, self._defaults[name]))
             else:
                 raise Incompatible(f"{self.name}.{name} is not in the memento and has no default: {versions}")
         return sources
-
-    def _check_not_renamed(self, name: str, layout: _Layout, versions: str) -> None:
-        read_names = {*self._layout.names, *self._renamed.values()}
-        if other_name := next((other for other in layout.names if other not in read_names), None):
-            raise Incompatible(
-                f"{self.name}.{name} may have been renamed to {other_name!r}, so its default could be wrong: "
-                f"{versions}. Pass renamed={{{name!r}: {other_name!r}}}, or renamed={{{name!r}: ()}} if it was not "
-                "renamed"
-            )
 
 
 class FixedCodec(_RowsCodec[Sequence[Sequence[Any]]]):

@@ -30,7 +30,7 @@ from lastgood.encoding.classes.declarations import explain_recursive_alias
 from lastgood.encoding.classes.defaults import DefaultsFiller
 from lastgood.encoding.classes.fingerprints import fingerprint, possible_fingerprints
 from lastgood.encoding.classes.mirrors import MirrorBuilder, build_mirror, has_fields
-from lastgood.encoding.classes.renames import FIRST_RENAME_VERSION, FieldRenamer, report_two_names
+from lastgood.encoding.classes.renames import FieldRenamer, report_two_names
 from lastgood.encoding.classes.schema import describe_type, reject_bytes_fields
 from lastgood.encoding.classes.stable_forms import (
     ONLY_SETS,
@@ -83,9 +83,8 @@ class VersionedCodec:
     ) -> None:
         """Raises ValueError for an invalid name or version."""
         if readable_from is None:
-            has_new_names = version != 1 and any(dict(renamed or {}).values())
-            readable_from = FIRST_RENAME_VERSION if has_new_names else 1
-        self._knows_renames = bool(renamed)
+            check_name_and_versions(name, version, 1)
+            readable_from = _default_readable_from(name, version) if renamed else 1
         check_name_and_versions(name, version, readable_from)
         check_name_and_versions(name, version, reads_from)
         self.name = name
@@ -127,13 +126,11 @@ class VersionedCodec:
                 f"{name}: the memento has version {stored_version}, but version {version} of this code reads "
                 f"only version {self.reads_from} and later"
             )
-        # The `renamed=` of version 1 can only be a reverse one, which was written in order to read such a memento.
-        may_have_renames = memento.reads_from == FIRST_RENAME_VERSION
-        if version < memento.reads_from and not (may_have_renames and self._knows_renames):
-            advice = ". If a field was renamed, give this codec the reverse renamed=" if may_have_renames else ""
+        if version < memento.reads_from:
             raise Incompatible(
                 f"{name}: the memento has version {stored_version}, to be read by version {memento.reads_from} "
-                f"or newer; this code has version {version}{advice}"
+                f"or newer; this code has version {version}. If the newer version has only renamed fields, give this "
+                f"codec the reverse renamed=, version={stored_version + 1} and readable_from={stored_version + 1}"
             )
         if stored_version == version and self._has_other_fields(memento):
             raise Incompatible(
@@ -153,6 +150,19 @@ def encode_payload(format_module: Any, value: Any, name: str) -> bytes:
         if path is not None:
             raise Unsavable(f"{path} is not a finite number, so JSON cannot represent it", path=path)
     return payload
+
+
+def _default_readable_from(name: str, version: int) -> int:
+    """Returns the version in which a codec with `renamed` has got its new names. Raises ValueError if that is unknown.
+
+    A memento has no room for the renames, so older code can only be kept from loading the defaults of those fields.
+    """
+    if version > 2:
+        raise ValueError(
+            f"{name}: renamed= needs readable_from=, because older code would load the default of a renamed field. "
+            f"Pass the version of the latest rename, which is readable_from={version} if this version renames a field"
+        )
+    return version
 
 
 class _TypedCodec[S](VersionedCodec):
@@ -180,8 +190,8 @@ class _TypedCodec[S](VersionedCodec):
         - `exclude`: fields that are not saved, such as `Player.lock`. They are loaded with their defaults.
         - `renamed`: `{"Player.hp": "health"}` reads the field `health` of another version's memento as `hp`.
         - `reads_from`: the oldest version that this code can read.
-        - `readable_from`: the oldest version of the code that may read what this version writes. The default
-          is 2 with `renamed`, and otherwise 1.
+        - `readable_from`: the oldest version of the code that may read what this version writes. With `renamed`, pass
+          the version of the latest rename; only versions 1 and 2 may omit it.
         - `checked`: whether `pack` verifies that its result can be restored. Disabling this saves time.
 
         Raises Unsavable for a field whose type cannot be encoded, and ValueError for an invalid name.
@@ -316,8 +326,6 @@ class _TypedCodec[S](VersionedCodec):
         is_plain = self.is_plain_form(memento)
         self._check_readable(replace(memento, kind=self._kind, fingerprint=self._fingerprint) if is_plain else memento)
         try:
-            if memento.version > self.version and memento.reads_from >= FIRST_RENAME_VERSION:
-                self._renames.check_newer(self._format.decode(memento.payload), memento)
             if is_plain:
                 plain_data = unpack_plain(memento.payload)
                 plain_data = self._renames(plain_data, report_two_names) if self._renames else plain_data

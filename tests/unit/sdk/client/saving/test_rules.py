@@ -281,6 +281,15 @@ async def test_third_refusal_of_a_refreshed_object_says_what_to_write(
         await room.save(fresh)
 
 
+async def test_other_changes_of_the_program_do_not_hide_a_refresh_in_place(room: lastgood.Space) -> None:
+    await room.save(game := {"coins": 0})
+    for error in (lastgood.Conflict, lastgood.Conflict, lastgood.MissingBase):
+        await room.change(lambda state: state.update(coins=state["coins"] + 1))
+        with pytest.raises(error):
+            await room.save(game | {"at": 1}, base=game)
+        game.update(await room.load())
+
+
 async def test_refusals_without_a_load_stay_conflicts(room: lastgood.Space) -> None:
     game = await room.load(default={"coins": 0})
     await room.put({"coins": 1})
@@ -334,11 +343,11 @@ async def test_state_of_a_deleted_space_fills_only_an_untouched_successor(
 
 
 async def test_handle_that_fills_a_successor_with_a_constant_may_replace_its_last_save(room: lastgood.Space) -> None:
-    start = {"turn": 0}
+    start, end = {"turn": 0}, {"turn": 2}
     for _ in range(3):
         await room.delete()
         room = await room.store.space(room.name, create=True)
-        for state in (start, {"turn": 1}, start, {"turn": 2}):
+        for state in (start, {"turn": 1}, start, end):
             await room.save(state)
         assert await room.store.get(room.name) == {"turn": 2}
 

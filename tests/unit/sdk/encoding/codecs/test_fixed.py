@@ -150,14 +150,8 @@ def test_invalid_field_definitions_are_rejected() -> None:
         codec({f"f{number}": "u1" for number in range(257)})
 
 
-@pytest.mark.parametrize("old_version", [1, 4])
-def test_reverted_code_never_loads_the_default_of_a_renamed_field(old_version: int) -> None:
-    saved = codec({"blocked": "?"}, old_version + 1, renamed={"blocked": "banned"}).pack([(True,)])
-
-    def read(**options: Any) -> Any:
-        return codec({"banned": "?"}, old_version, defaults={"banned": False}, **options).unpack(saved)
-
+def test_reverted_code_never_loads_the_default_of_a_renamed_field() -> None:
+    saved = codec({"blocked": "?"}, 2, renamed={"blocked": "banned"}).pack([(True,)])
     with pytest.raises(lastgood.Incompatible, match="renamed="):
-        read()
-    assert read(renamed={"banned": "blocked"}) == [(True,)]
-    assert read(renamed={"banned": ()}) == [(False,)]
+        codec({"banned": "?"}, defaults={"banned": False}).unpack(saved)
+    assert codec({"banned": "?"}, 3, renamed={"banned": "blocked"}, readable_from=3).unpack(saved) == [(True,)]

@@ -97,38 +97,37 @@ def test_older_code_reads_a_renamed_field_with_the_reverse_rename(make: Any, wra
         return make(kind, name="player", version=version, **options)
 
     old, new = player(banned=(bool, False)), player(blocked=(bool, False))
-    save = codec(new, 2, renamed={"Player.blocked": "banned"}).pack
+    save = codec(new, 2, renamed={"Player.blocked": "banned"}, readable_from=1).pack
     assert codec(old, 1, renamed={"Player.banned": "blocked"}).unpack(save(wrap(new(True)))) == wrap(old(True))
 
 
 DEFAULTS_AND_VALUES = [(int, 5, 3), (bool, False, True), (str | None, None, "Dr")]
 
 
-@pytest.mark.parametrize("old_version", [1, 4])
+@pytest.mark.parametrize(("old_version", "options"), [(1, {}), (4, {"readable_from": 5})])
 @pytest.mark.parametrize(("kind", "default", "value"), DEFAULTS_AND_VALUES)
-def test_reverted_code_never_loads_the_default_of_a_renamed_field(make, kind, default, value, old_version):
+def test_reverted_code_never_loads_the_default_of_a_renamed_field(make, kind, default, value, old_version, options):
     old, new = player(banned=(kind, default)), player(blocked=(kind, default))
-    saved = make(list[new], version=old_version + 1, renamed={"Player.blocked": "banned"}).pack([new(value)])
-    for reader in (make(list[old], version=old_version), list[old]):
-        with pytest.raises(lastgood.Incompatible, match="renamed="):
-            unpack_anything(saved, reader)
-    assert make(list[old], version=old_version, renamed={"Player.banned": "blocked"}).unpack(saved) == [old(value)]
+    codec = make(list[new], version=old_version + 1, renamed={"Player.blocked": "banned"}, **options)
+    saved, next_version = codec.pack([new(value)]), old_version + 2
+    with pytest.raises(lastgood.Incompatible, match=f"version={next_version} and readable_from={next_version}"):
+        make(list[old], version=old_version).unpack(saved)
+    with pytest.raises(lastgood.Incompatible, match=r"lacks Player\.banned"):
+        unpack_anything(saved, list[old])
+    advised = make(list[old], version=next_version, readable_from=next_version, renamed={"Player.banned": "blocked"})
+    assert advised.unpack(saved) == [old(value)]
 
 
-def test_code_after_a_rename_reads_later_versions(make):
+def test_rename_of_an_unknown_version_is_refused(make):
+    with pytest.raises(ValueError, match="readable_from=3 if this version renames a field"):
+        make(player(hp=int), version=3, renamed={"Player.hp": "health"})
+
+
+def test_deploy_after_a_rename_can_be_reverted(make):
     renamed = {"Player.hp": "health"}
-    second = player(hp=(int, 0), title=(str, ""))
-
-    def read(newer_state, **declared):
-        saved = make(type(newer_state), version=3, renamed=renamed).pack(newer_state)
-        return make(second, version=2, renamed=renamed | declared).unpack(saved)
-
-    assert read(player(hp=int, title=str, motto=str)(7, "Dr", "Onward")) == second(7, "Dr")
-    assert read(player(hp=int)(7)) == read(player(hp=int, level=int)(7, 3)) == second(7)
-    replaced = player(hp=int, motto=str)(7, "Onward")
-    with pytest.raises(lastgood.Incompatible, match=r"renamed=\{'Player.title': \(\)\}"):
-        read(replaced)
-    assert read(replaced, **{"Player.title": ()}) == second(7)
+    second, third = player(hp=int, lives=(int, 3)), player(hp=int, xp=int)
+    saved = make(third, version=3, renamed=renamed, readable_from=2).pack(third(7, 900))
+    assert make(second, version=2, renamed=renamed).unpack(saved) == second(7)
 
 
 def test_class_with_another_name_is_a_view_of_a_state_with_renamed_fields(make):

@@ -101,7 +101,12 @@ def test_typed_change_has_the_same_result_as_a_change_of_the_complete_data(sides
     mementos = [pack(data) for data, (pack, _) in sides]
     expected = list(map(unpack_anything, mementos))
     play(steps, dict, *expected)
-    saved = trade(mementos, [kind for _, (_, kind) in sides], lambda *states: play(steps, Item, *states))
+    try:
+        saved = trade(mementos, [kind for _, (_, kind) in sides], lambda *states: play(steps, Item, *states))
+    except Unsavable as refusal:  # the manual requires this for a new item in the place of a removed one
+        verbs = {verb for verb, _, _ in steps}
+        assert "add" in verbs and verbs & {"drop", "equip"} and "/items/" in refusal.path
+        return
     assert list(map(unpack_anything, saved)) == expected
     assert [(new.kind, new.version) for new in saved] == [(old.kind, old.version) for old in mementos]
 
@@ -447,7 +452,7 @@ def test_codec_reads_but_does_not_delete_a_value_that_another_writer_stored_unde
 def test_older_codec_that_knows_a_rename_changes_the_field_under_its_new_name():
     old, new = (make_dataclass("Purse", [(name, int, 0)]) for name in ("gold", "coins"))
     old_codec = StructCodec(old, version=1, renamed={"Purse.gold": "coins"})
-    new_codec = StructCodec(new, version=2, renamed={"Purse.coins": "gold"})
+    new_codec = StructCodec(new, version=2, renamed={"Purse.coins": "gold"}, readable_from=1)
     saved = change(new_codec.pack(new(5)), old_codec, lambda purse: setattr(purse, "gold", purse.gold + 1))
     assert saved == new_codec.pack(new(6))
 
