@@ -150,9 +150,20 @@ func main() {
 		must(room.Load(ctx, &game))
 		must(0, room.Change(ctx, &fresh, func() error { fresh.Gold++; return nil }))
 		for range 3 {
-			report("ok", room.SaveFrom(ctx, state{game.Gold + 1}, &game))
 			must(room.Load(ctx, &fresh))
 			game = fresh
+			report("ok", room.SaveFrom(ctx, state{game.Gold + 1}, &game))
+		}
+	case "retries-after-a-shared-base":
+		room := must(client.Room(ctx, name))
+		var shared, fresh state
+		must(room.Load(ctx, &shared))
+		must(0, room.Change(ctx, &fresh, func() error { fresh.Gold++; return nil }))
+		for range 4 {
+			shared.Gold++
+			report("ok", room.SaveFrom(ctx, state{}, &shared))
+			must(room.Load(ctx, &fresh))
+			must(0, room.SaveFrom(ctx, state{fresh.Gold + 1}, &fresh))
 		}
 	case "constants-in-a-reused-name":
 		constants := []*state{{1}, {2}}

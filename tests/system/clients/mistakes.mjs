@@ -96,8 +96,19 @@ const scenarios = {
     const game = await room.load();
     await room.change(earn);
     for (let round = 0; round < 3; round++) {
-      await report(() => room.save({ gold: game.gold + 1 }, { base: game }));
       Object.assign(game, await room.load());
+      await report(() => room.save({ gold: game.gold + 1 }, { base: game }));
+    }
+  },
+
+  async 'retries-after-a-shared-base'() {
+    const room = await client.room(name);
+    const shared = await room.load();
+    await room.change(earn);
+    for (let round = 0; round < 4; round++) {
+      earn(shared);
+      await report(() => room.save({ gold: 0 }, { base: shared }));
+      await room.save({ gold: round }, { base: await room.load() });
     }
   },
 

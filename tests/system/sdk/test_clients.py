@@ -906,6 +906,7 @@ def test_go_get_reports_a_rounded_number(scenario_command, rooms):
         ("refresh", ["conflict"] * 4 + ["missing base", "conflict", "ok", "ok", "12"]),
         ("refresh-of-a-base", ["conflict", "conflict", "missing base"]),
         ("constants-in-a-reused-name", ["ok"] * 4 + ["2"]),
+        ("retries-after-a-shared-base", ["conflict"] * 4),
         ("shared-base", ["conflict,conflict,ok", "conflict", "missing base"]),
         ("put", ["ok", "rolled back", "ok", "ok", "precondition_required true", "40"]),
         ("missing-room", ["ok", "conflict"]),

@@ -22,6 +22,7 @@ class LoadCounter:
     """Counts the loads of one space, for as long as the program holds a state of it that was refused."""
 
     count: int = 0
+    fresh_save_count: int = 0  # of the saves whose base had not been refused
 
 
 @dataclass(slots=True)
@@ -30,8 +31,7 @@ class Refusals:
 
     loads: LoadCounter
     last_load_count: int
-    last_saved_lvc: int  # that of the program's last successful save of the space, as of the previous refusal
-    first_base_hash: int | None  # that of the object's text at the first refusal, if it was the base of another value
+    fresh_save_count: int  # that of `loads` at the first refusal
     count: int = 1
 
 

@@ -75,6 +75,8 @@ class SaveRules:
         claim.epoch = saver.memory.epoch if claim.lvc is None else max(claim.base.epoch, space._resynced_epoch)
         if (refusals := claim.refused.refusals) is not None:
             claim.load_count = refusals.loads.count
+        elif _load_counters and (loads := _load_counters.get(self._key)) is not None:
+            loads.fresh_save_count += 1
         if claim.saved is not recorded:
             known_states.add(value, claim.saved, saver.size_bytes)
             claim.replaced = None if recorded is None else (value, recorded, saver.size_bytes)
@@ -109,7 +111,7 @@ class SaveRules:
         if not is_superseded:
             return _HandleClaim(base, saved, (base, saved), 0)
         is_frozen = type(named_base).__hash__ not in (None, object.__hash__)  # type: ignore[comparison-overlap]
-        return _HandleClaim(base, saved, (saved,), 0, refreshable_base=None if is_frozen else named_base)
+        return _HandleClaim(base, saved, (saved,), 0, may_refresh_base=not is_frozen)
 
     def _refuse_without_base(self, *, is_named: bool) -> NoReturn:
         problem = (
@@ -130,12 +132,12 @@ class _HandleClaim(Claim):
 
     load_count: int = 0  # that of the object's `Refusals` at the call
     replaced: tuple[Any, Base, int] | None = None  # the value, its base before the call, and its size
-    refreshable_base: Any = None  # a base that the value supersedes, and that the program could refresh in place
+    may_refresh_base: bool = False  # the value supersedes a base that the program could refresh in place
 
     @property
     def refused(self) -> Base:
         """The base of the object that a program keeps if it refreshes in place."""
-        return self.advanced[0] if self.refreshable_base is None else self.base
+        return self.base if self.may_refresh_base else self.advanced[0]
 
     def explain_refusal(self, refusal: Refused) -> None:
         base = self.base
@@ -156,13 +158,11 @@ class _HandleClaim(Claim):
 
     def _count_refusal(self) -> int:
         refused = self.refused
-        refusals, saved_lvc = refused.refusals, last_saved_lvc(refused.space, refused.uid)
-        # Requests that share an outdated base are refused in turn, but leave it unchanged, and their retries succeed.
-        base_hash = None if self.refreshable_base is None else hash(repr(self.refreshable_base))
-        is_shared = refusals is not None and base_hash is not None and refusals.first_base_hash == base_hash
-        if refusals is None or (is_shared and refusals.last_saved_lvc != saved_lvc):
+        refusals = refused.refusals
+        # Requests that share an outdated base are refused in turn, but retry with a fresh one.
+        if refusals is None or (self.may_refresh_base and refusals.fresh_save_count != refusals.loads.fresh_save_count):
             loads = _load_counters.setdefault(refused.space, LoadCounter())
-            refusals = Refusals(loads, loads.count, saved_lvc, base_hash)
+            refusals = Refusals(loads, loads.count, loads.fresh_save_count)
         elif self.load_count > refusals.last_load_count:
             refusals.last_load_count = refusals.loads.count
             refusals.count += 1

@@ -127,7 +127,8 @@ def unpack_anything(memento: Memento, kind: Any = None) -> Any:
 
 def _is_other_version(kind: Any, memento: Memento) -> bool:
     """A class with another name than the schema is only a view of some fields."""
-    return getattr(kind, "__name__", "").lower() == memento.schema and _fingerprint_of(kind) != memento.fingerprint
+    has_schema_name = getattr(kind, "__name__", "").lower() == memento.schema.lower()
+    return has_schema_name and _fingerprint_of(kind) != memento.fingerprint
 
 
 def decode_exact_state(memento: Memento) -> Any:

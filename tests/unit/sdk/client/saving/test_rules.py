@@ -306,6 +306,8 @@ async def test_refusals_of_requests_that_share_a_base_stay_conflicts(room: lastg
     await room.save(shared := make(0))
     await room.save(make(1), base=shared)
     for coins in range(2, 7):
+        if not is_frozen:
+            shared.coins = -coins  # like the time of the last request
         with pytest.raises(lastgood.Conflict):
             await room.save(make(coins), base=shared)
         fresh = await room.load(type(shared))

@@ -252,3 +252,10 @@ def test_a_field_that_came_from_its_default_is_saved(make: Any, around: str) -> 
     one, two, three = (make(each, name="game", version=at) for at, each in enumerate(kinds, 1))
     loaded = two.unpack(one.pack(msgspec.convert(state({"gold": 17}), kinds[0])))
     assert msgspec.to_builtins(three.unpack(two.pack(loaded))) == state({"gold": 17, "lives": 3})
+
+
+def test_class_is_a_version_of_the_schema_whose_name_differs_in_case(make):
+    old, new = player(banned=(bool, False)), player(blocked=bool)
+    saved = make(new, name="Player", version=2, renamed={"Player.blocked": "banned"}).pack(new(True))
+    with pytest.raises(lastgood.Incompatible, match=r"lacks Player\.banned"):
+        unpack_anything(saved, old)
