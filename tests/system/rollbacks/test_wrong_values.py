@@ -77,10 +77,18 @@ def test_what_a_position_identifies(store: Store, good: Any, bad: Any, path: str
         ([(1, 7, 0), (2, 8, 0)], [(1, 7, 10), (2, 8, 20)], True),
         ([(1, 7, 0), None, (3, 8, 0)], [(1, 7, 10), None, (3, 8, 20)], True),
         ([(1, 7, 0), (2, 8, 0)], [(1, 8, 10), (2, 7, 20)], False),
+        ([(1, 7, 0), (2, 8, 0), (3, None, 0)], [(1, 8, 0), (2, 7, 0), (3, None, 5)], False),
+        ([(1, {"name": "ann"}, 0), (2, {"name": "bob"}, 0)], [(1, {"name": "bob"}, 0), (2, {"name": "ann"}, 0)], False),
+        ([(1, 7, 0), (2, 8, 0)], [(1, 99, 0), (2, 8, 5)], False),
+        ([(1, 7, 0), None], [(1, 99, 0), None], False),
+        ([(0, "oil", 0), (1, "oil", 0), (2, "axe", 0)], [(0, "axe", 0), (1, "oil", 5), (2, "oil", 0)], False),
         ([(1, 1, 0), (1, 1, 0)], [(1, 1, 10), (1, 1, 20)], False),
         ([(True, 1, 0), (False, 1, 0)], [(True, 1, 10), (False, 1, 20)], False),
     ],
-    ids=["numbered", "empty seat", "users have moved", "not unique", "booleans"],
+    ids=[
+        *("numbered", "empty seat", "users have moved", "moved beside no user", "nested users", "new user"),
+        *("new user alone", "sorted slots", "not unique", "booleans"),
+    ],
 )
 def test_unique_integers_confirm_positions(store: Store, old_seats: Any, new_seats: Any, is_restored: bool) -> None:
     def table(seats: Any, chips: int) -> dict[str, Any]:

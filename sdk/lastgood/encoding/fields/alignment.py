@@ -5,6 +5,8 @@ key, which is treated like a list.
 """
 
 from functools import lru_cache
+from itertools import chain
+from numbers import Number
 from typing import Any
 
 from lastgood.encoding.fields.fields import ABSENT, AlignedItems, PathSegments, is_equal, key_for_segment, member
@@ -105,19 +107,25 @@ def _match_positions(current: list[Any], older: list[Any], item_path: PathSegmen
 
 
 def _numbers_confirm_positions(current: list[Any], older: list[Any], item_path: PathSegments) -> bool:
-    """Returns whether a field of unique integers, such as a seat's number, is unchanged, and no other shows a move."""
+    """Returns whether a field of unique integers, such as a seat's number, is unchanged, and no other may show a move.
+
+    The number may belong to the place rather than to its occupant. Any field in which the older items differ may
+    identify the occupant, so only a number or flag that they all shared, such as a bet of 0, may have changed.
+    """
     pairs = [pair for pair in zip(current, older, strict=True) if pair != (None, None)]  # an empty seat may be null
-    if not item_path or item_path[0] is None or not all(isinstance(item, dict) for pair in pairs for item in pair):
+    rests = [_without(item, item_path) for pair in pairs for item in pair]
+    if len(pairs) < 2 or not all(isinstance(item, dict) for item in chain(rests, *pairs)):
         return False
     is_confirmed = False
-    first_item, _ = pairs[0]
-    for name in first_item.keys() - {key_for_segment(first_item, item_path[0])}:
-        numbers, old_numbers = ([item.get(name) for item in items] for items in zip(*pairs, strict=True))
-        if {*map(type, numbers + old_numbers)} == {int} and len({*numbers}) == len({*old_numbers}) == len(pairs):
-            old_indexes = {number: index for index, number in enumerate(old_numbers)}
-            if any(old_indexes.get(number, index) != index for index, number in enumerate(numbers)):
-                return False
-            is_confirmed |= numbers == old_numbers
+    for name in set(chain(*rests)):
+        column = [rest.get(name, ABSENT) for rest in rests]
+        values, old_values = column[::2], column[1::2]
+        if all(map(is_equal, values, old_values, strict=True)):
+            is_confirmed |= {*map(type, values)} == {int} and len({*values}) == len(pairs)
+            continue
+        were_all_equal = all(is_equal(value, old_values[0]) for value in old_values)
+        if not were_all_equal or not all(isinstance(value, Number) for value in column):
+            return False
     return is_confirmed
 
 
