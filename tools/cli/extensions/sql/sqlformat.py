@@ -22,11 +22,11 @@ ROWS_PER_BATCH: Final = 1000  # The first batch determines the column widths.
 UNDECODED_BYTE: Final = re.compile("[\udc80-\udcff]")  # how `surrogateescape` represents an invalid byte
 _BARE_IDENTIFIER: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 # The text that a spreadsheet evaluates. A signed number, a telephone number and a sign on its own are harmless. The
-# apostrophe that escapes a formula is itself escaped before one, so that `unescape_formula` can restore every text.
+# apostrophe that escapes a formula is itself escaped before one, so that `.import` can restore every text.
 _needs_apostrophe: Final = re.compile(
     r"'*\s*(?![+-](?:[\d ().,/-]*(?:\d[eE][+-]?\d+|%)?|inf)\Z)[=+@\-\uff1d\uff0b\uff20\uff0d].", re.DOTALL
 ).match
-_needs_quotes_between_tabs: Final = re.compile(r'^"|[\t\r\n]').search
+BLOB_CELL: Final = re.compile(r"x'((?:[0-9a-f]{2})*)'")
 _MARKDOWN_SYNTAX: Final = re.compile(r"[\\|<\[`*~]|&(?=#?\w+;)|(?<![^\W_])_|_(?![^\W_])")  # _ is literal within a word
 _DELETE_TABS_AND_NEWLINES: Final = dict.fromkeys(map(ord, "\t\r\n"))  # a table for `str.translate`
 
@@ -44,9 +44,20 @@ def literal(value: Any) -> str:
     return apsw.format_sql_value(value)
 
 
-def unescape_formula(cell: str) -> str:
-    """Removes the apostrophe that the modes csv and tabs put before a formula."""
-    return cell[1:] if cell.startswith("'") and _needs_apostrophe(cell) else cell
+def is_escaped_formula(cell: str) -> bool:
+    """Returns whether a cell begins like one to which the modes csv and tabs have added an apostrophe."""
+    return cell.startswith("'") and bool(_needs_apostrophe(cell))
+
+
+def needs_quotes(cell: str, separator: str, null: str) -> bool:
+    """Returns whether the modes csv and tabs quote a cell of text, which is already escaped.
+
+    The quotes also distinguish a text from NULL and from a blob, and an escaped formula from a text that resembles one.
+    """
+    if separator in cell or "\n" in cell or "\r" in cell or cell == null:
+        return True
+    has_quote = cell.startswith('"') if separator == "\t" else '"' in cell
+    return has_quote or is_escaped_formula(cell) or bool(BLOB_CELL.fullmatch(cell))
 
 
 def quote_identifier(name: str) -> str:
@@ -64,10 +75,12 @@ class Style:
     null: str = ""
     separator: str | None = None
     table: str = "table"
-    is_raw: bool = False  # disables `ESCAPES`
+    is_raw: bool = False  # disables all escaping
 
     def format(self, columns: Sequence[str], rows: Iterator[Row]) -> Iterator[str]:
         """Yields the formatted result in chunks, fetching rows as they are needed."""
+        if self.mode in ("csv", "tabs") and not self.is_raw:
+            return self._format_for_import(columns, rows)
         return MODES[self.mode](self, columns, rows)
 
     @property
@@ -83,8 +96,8 @@ class Style:
         return self.mode in FRAMES if self.headers is None else self.headers
 
     def _escape(self, cells: Sequence[str]) -> Sequence[str]:
-        """Escapes the text that the program for which the mode is meant would interpret."""
-        return cells if self.is_raw or self.mode not in ESCAPES else [*map(ESCAPES[self.mode], cells)]
+        """Escapes the text that a renderer of Markdown would interpret."""
+        return [*map(_escape_markdown, cells)] if self.mode == "markdown" and not self.is_raw else cells
 
     def _column_texts(self, batch: list[Row]) -> list[Sequence[str]]:
         """Converts a batch of rows to escaped text, and returns one list for each column.
@@ -109,10 +122,26 @@ class Style:
             for values in zip(*batch, strict=True)
         ]
 
+    def _format_for_import(self, columns: Sequence[str], rows: Iterator[Row]) -> Iterator[str]:
+        """Formats csv or tabs so that a spreadsheet evaluates no value, and `.import` restores each one."""
+        separator = self.column_separator
+        empty_line = '""' if self.mode == "csv" else ""  # readers of CSV skip a blank line
+
+        def format_cell(value: Any) -> str:
+            if value is None:
+                return self.null
+            if isinstance(value, bytes):
+                return _blob_as_hex(value)
+            cell = f"'{value}" if isinstance(value, str) and _needs_apostrophe(value) else str(value)
+            return '"' + cell.replace('"', '""') + '"' if needs_quotes(cell, separator, self.null) else cell
+
+        for batch in chain([[tuple(columns)]] if self._shows_headers() else [], _batches(rows)):
+            yield "".join([(separator.join(map(format_cell, row)) or empty_line) + "\n" for row in batch])
+
     def _format_list(self, columns: Sequence[str], rows: Iterator[Row]) -> Iterator[str]:
         join = self.column_separator.join
         if self._shows_headers():
-            yield join(self._escape(columns)) + "\n"
+            yield join(columns) + "\n"
         for batch in _batches(rows):
             yield "\n".join(map(join, zip(*self._column_texts(batch), strict=True))) + "\n"
 
@@ -121,7 +150,7 @@ class Style:
         # The writer quotes a CR only if its line terminator is CRLF, so the terminator is replaced afterwards.
         writer = csv.writer(SimpleNamespace(write=lines.append), delimiter=self.column_separator)
         if self._shows_headers():
-            writer.writerow(self._escape(columns))
+            writer.writerow(columns)
         for batch in chain([[]], _batches(rows)):  # The empty batch emits the header even if there are no rows.
             writer.writerows(zip(*self._column_texts(batch), strict=True))
             yield "".join([f"{line[:-2]}\n" for line in lines])
@@ -208,22 +237,10 @@ class Frame(NamedTuple):
     bottom_rule: str
 
 
-def _escape_formula(cell: str) -> str:
-    return f"'{cell}" if _needs_apostrophe(cell) else cell
-
-
-def _escape_between_tabs(cell: str) -> str:
-    """Also quotes a cell if a part of it would otherwise become another cell, which could be a formula."""
-    cell = _escape_formula(cell)
-    return '"' + cell.replace('"', '""') + '"' if _needs_quotes_between_tabs(cell) else cell
-
-
 def _escape_markdown(cell: str) -> str:
     return _MARKDOWN_SYNTAX.sub(r"\\\g<0>", cell)
 
 
-# JSON and SQL need no entry, because their own syntax quotes every text.
-ESCAPES: Final = {"csv": _escape_formula, "tabs": _escape_between_tabs, "markdown": _escape_markdown}
 MODES: Final[dict[str, Callable[[Style, Sequence[str], Iterator[Row]], Iterator[str]]]] = {
     "box": Style._format_aligned,
     "column": Style._format_aligned,

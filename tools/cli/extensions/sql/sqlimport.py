@@ -5,19 +5,24 @@ declared the type. But the columns of a new table default to `ANY`, and those mu
 """
 
 import csv
+import marshal
 import re
 from collections.abc import Callable, Iterable, Iterator
-from itertools import chain, islice
+from itertools import chain, compress, islice
 from tempfile import TemporaryFile
-from typing import Final
+from typing import Final, NamedTuple
 
 import apsw
-import msgspec
 
-from lastgood_server.tools.cli.extensions.sql.sqlformat import quote_identifier, unescape_formula
+from lastgood_server.tools.cli.extensions.sql.sqlformat import (
+    BLOB_CELL,
+    is_escaped_formula,
+    needs_quotes,
+    quote_identifier,
+)
 from lastgood_server.tools.cli.output import truncate_text
 
-Row = list[str | None]
+Row = list[str | bytes | None]
 
 FLOAT_DIGITS_MAX: Final = 15  # the number of decimal digits that a float always preserves
 SAMPLE_LINES: Final = 20  # the number of lines that are examined to detect the separator, and a title above the header
@@ -32,10 +37,25 @@ _NUMBER: Final = re.compile(r"\s*[+-]?(?:\d+(?:\.\d*)?|\.\d+)(?:[eE][+-]?\d+)?\s
 _CANONICAL_INTEGER: Final = re.compile(r"0|-?[1-9]\d{0,18}", re.ASCII)
 # Numbers below 0.0001 are excluded, because they are printed with an exponent.
 _CANONICAL_DECIMAL: Final = re.compile(r"-?(?!0\.0000)(?:0|[1-9]\d*)\.\d*[1-9]", re.ASCII)
-# Selects each column's name, and whether it is an ANY column that converts text. Those of STRICT tables do not.
+# Selects the fields of `_Column`. The values 2 and 3 of `hidden` mean a generated column.
 _COLUMNS_QUERY: Final = """select name,
-    upper(type) = 'ANY' and not exists (select 1 from pragma_table_list(?1) where strict)
-    from pragma_table_info(?1)"""
+    upper(type) = 'ANY' and not exists (select 1 from pragma_table_list(?1) where strict), not "notnull", hidden > 1
+    from pragma_table_xinfo(?1) where hidden != 1"""
+
+
+class _Column(NamedTuple):
+    name: str
+    is_any: bool = False  # whether it is an ANY column that converts text; those of STRICT tables do not
+    is_nullable: bool = True
+    is_generated: bool = False
+
+
+class _NullCell(str):
+    """An unquoted cell with the text for NULL. It remains that text in a header and in a NOT NULL column."""
+
+
+class _BlobCell(str):
+    """An unquoted cell such as x'00ff'."""
 
 
 class BadCsv(Exception):
@@ -86,41 +106,89 @@ def import_csv(
     warn: Callable[[str], object],
     *,
     is_raw: bool = False,
+    null: str = "",
 ) -> dict[str, str]:
     """Imports all rows after the first `skip`. Raises BadCsv.
 
     If the table does not exist, it is created with the first of these rows as its header. Returns the new columns that
-    had to be TEXT, each with an example of a value that required it. With `is_raw`, escaped formulas keep their
-    apostrophe.
+    had to be TEXT, each with an example of a value that required it. With `is_raw`, every cell is text as written.
+    Otherwise an unquoted `null` is NULL.
     """
     csv.field_size_limit(db.limit(apsw.SQLITE_LIMIT_LENGTH))
-    reader = csv.reader(lines, delimiter=separator, strict=True)
-    rows = ((reader.line_num, row if is_raw else [*map(unescape_formula, row)]) for row in islice(reader, skip, None))
+    record_lines: list[str] = []
+    unescaped_lines: list[int] = []
+
+    def recorded_lines() -> Iterator[str]:
+        for line in lines:
+            record_lines.append(line)
+            yield line
+
+    def read_rows() -> Iterator[tuple[int, list[str]]]:
+        for index, row in enumerate(reader):
+            record = "".join(record_lines)
+            record_lines.clear()
+            if index >= skip:
+                cells = row if is_raw else _decode_cells(row, record, separator, null)
+                if cells != row:
+                    unescaped_lines.append(reader.line_num)
+                yield reader.line_num, cells
+
+    reader = csv.reader(recorded_lines(), delimiter=separator, strict=True)
+    rows = read_rows()
     text_columns: dict[str, str] = {}
     try:
         with db:
-            if is_any_by_column := dict(db.execute(_COLUMNS_QUERY, (table,))):
-                _import_into_existing_table(db, table, rows, is_any_by_column)
+            if columns := [*map(_Column._make, db.execute(_COLUMNS_QUERY, (table,)))]:
+                _import_into_existing_table(db, table, rows, columns)
             else:
                 text_columns = _import_into_new_table(db, table, rows, warn)
     except csv.Error as error:
         raise BadCsv(f"line {reader.line_num}: {error}; check its quotes") from None
+    if unescaped_lines:
+        warn(f"has escaped formulas, first in line {unescaped_lines[0]}; to keep their apostrophes, use --raw")
     return text_columns
 
 
+def _decode_cells(row: list[str], record: str, separator: str, null: str) -> list[str]:
+    """Reverses the escaping of the modes csv and tabs. `record` is the text of the row, which shows its quotes."""
+    quotings = []
+    position = 0
+    for cell in row:
+        quotings.append(is_quoted := record.startswith('"', position))
+        position += len(cell) + len(separator) + (2 + cell.count('"') if is_quoted else 0)
+
+    def decode(cell: str, is_quoted: bool) -> str:
+        if not is_quoted:
+            return _NullCell(cell) if cell == null else _BlobCell(cell) if BLOB_CELL.fullmatch(cell) else cell
+        if not is_escaped_formula(cell):
+            return cell
+        # If a row has quotes that an export would not have written, its apostrophes are part of the text.
+        is_exported = all(needs_quotes(other, separator, null) for other in compress(row, quotings))
+        return cell[1:] if is_exported else cell
+
+    return [*map(decode, row, quotings, strict=True)]
+
+
 def _import_into_existing_table(
-    db: apsw.Connection, table: str, rows: Iterator[tuple[int, list[str]]], is_any_by_column: dict[str, bool]
+    db: apsw.Connection, table: str, rows: Iterator[tuple[int, list[str]]], columns: list[_Column]
 ) -> None:
     first_line, first_row = next(((line, row) for line, row in rows if row), (0, []))
-    if named_columns := _columns_in_header(first_row, [*is_any_by_column]):
-        is_any_by_column = {name: is_any_by_column[name] for name in named_columns}
+    column_by_name = {column.name: column for column in columns}
+    if named_columns := _columns_in_header(first_row, column_by_name):
+        columns = [column_by_name[name] for name in named_columns]
     else:
         rows = chain([(first_line, first_row)], rows)
-    fitted_rows = _fit_to_width(rows, "the header" if named_columns else table, len(is_any_by_column))
-    _insert(db, table, [*is_any_by_column], _reject_lossy_values(fitted_rows, is_any_by_column))
+        if len(first_row) < len(columns):  # only an export of all columns has the generated ones
+            columns = [column for column in columns if not column.is_generated]
+    fitted_rows = _reject_lossy_values(
+        _fit_to_columns(rows, "the header" if named_columns else table, columns), columns
+    )
+    is_stored = [not column.is_generated for column in columns]
+    stored_names = [column.name for column in compress(columns, is_stored)]
+    _insert(db, table, stored_names, ([*compress(row, is_stored)] for row in fitted_rows))
 
 
-def _columns_in_header(row: list[str], columns: list[str]) -> list[str]:
+def _columns_in_header(row: list[str], columns: dict[str, _Column]) -> list[str]:
     """Returns the columns that a row names, in its order. Returns none if the row is data.
 
     A single word may be a column's name by chance, so it is a header only if the table has no other column.
@@ -129,7 +197,8 @@ def _columns_in_header(row: list[str], columns: list[str]) -> list[str]:
     names = [cell.strip().lower() for cell in row]
     while names and not names[-1] and "" not in column_by_name:  # after a trailing separator
         names.pop()
-    is_header = len({*names}) == len(names) >= min(2, len(columns)) and column_by_name.keys() >= {*names}
+    stored_count = sum(not column.is_generated for column in columns.values())
+    is_header = len({*names}) == len(names) >= min(2, stored_count) and column_by_name.keys() >= {*names}
     return [column_by_name[name] for name in names] if is_header else []
 
 
@@ -142,16 +211,18 @@ def _import_into_new_table(
         raise BadCsv("the file is empty")
     _check_header(header_line, column_names, [row for _, row in first_rows], warn)
     text_columns: dict[str, str] = {}
+    row_count = 0
     with TemporaryFile() as spool:  # Even the last row can determine a type, and a pipe cannot be read twice.
-        for _, row in _fit_to_width(chain(first_rows, rows), table, len(column_names)):
+        for _, row in _fit_to_columns(chain(first_rows, rows), table, [*map(_Column, column_names)]):
             for column_name, value in zip(column_names, row, strict=True):
-                if column_name not in text_columns and value and _is_lossy_as_number(value):
+                if column_name not in text_columns and isinstance(value, str) and _is_lossy_as_number(value):
                     text_columns[column_name] = value
-            spool.write(msgspec.json.encode(row) + b"\n")
+            marshal.dump(row, spool)
+            row_count += 1
         columns = [f"{quote_identifier(name)} {'TEXT' if name in text_columns else 'ANY'}" for name in column_names]
         db.execute(f"create table {quote_identifier(table)}({', '.join(columns)})")
         spool.seek(0)
-        _insert(db, table, column_names, map(msgspec.json.decode, spool))
+        _insert(db, table, column_names, (marshal.load(spool) for _ in range(row_count)))
     return text_columns
 
 
@@ -175,21 +246,32 @@ def _check_header(
         warn(problem)
 
 
-def _fit_to_width(rows: Iterable[tuple[int, list[str]]], source_of_width: str, width: int) -> Iterator[tuple[int, Row]]:
+def _fit_to_columns(
+    rows: Iterable[tuple[int, list[str]]], source_of_width: str, columns: list[_Column]
+) -> Iterator[tuple[int, Row]]:
     """Yields the non-empty rows with their line numbers, padded with NULL. Raises BadCsv for excess values."""
+    width = len(columns)
     for line, row in rows:
         if any(row[width:]):
             raise BadCsv(f"line {line} has {len(row)} columns, but {source_of_width} has {width}")
         if row:
-            yield line, [*row[:width], *[None] * (width - len(row))]
+            yield line, [*map(_value_of, row, columns, strict=False), *[None] * (width - len(row))]
 
 
-def _reject_lossy_values(rows: Iterable[tuple[int, Row]], is_any_by_column: dict[str, bool]) -> Iterator[Row]:
+def _value_of(cell: str, column: _Column) -> str | bytes | None:
+    if isinstance(cell, _BlobCell):
+        return bytes.fromhex(cell[2:-1])
+    return None if isinstance(cell, _NullCell) and column.is_nullable else str(cell)
+
+
+def _reject_lossy_values(rows: Iterable[tuple[int, Row]], columns: list[_Column]) -> Iterator[Row]:
     """Yields the rows, but raises BadCsv for a value that an ANY column would alter."""
-    any_columns = [(index, name) for index, (name, is_any) in enumerate(is_any_by_column.items()) if is_any]
+    any_columns = [
+        (index, column.name) for index, column in enumerate(columns) if column.is_any and not column.is_generated
+    ]
     for line, row in rows:
         for index, name in any_columns:
-            if (value := row[index]) and _is_lossy_as_number(value):
+            if isinstance(value := row[index], str) and _is_lossy_as_number(value):
                 raise BadCsv(
                     f"line {line}: "
                     f"column {name} is ANY and would convert {truncate_text(value)!r} to a number; use a TEXT "
