@@ -6,7 +6,7 @@ text. A text is therefore compared as the value that it *spells*, so that the ve
 
 import re
 from collections.abc import Callable
-from datetime import date, datetime, time, timedelta
+from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal, InvalidOperation
 from functools import lru_cache
 from typing import Any, Final
@@ -25,6 +25,8 @@ _SPELLING: Final = re.compile(
     re.ASCII | re.VERBOSE,
 )
 _NOT_FROM_DECIMAL: Final = re.compile(r"\+|[-.\d]+[eE]\d")  # a Decimal writes + only in an exponent, which is signed
+_ZONE_NAME: Final = re.compile(r" ?(UTC|GMT)\Z|\[[\w/+-]+\]\Z", re.ASCII)
+_WORD_OR_VERSION: Final = re.compile(r"[A-Za-z\d.+-]+", re.ASCII)  # unlike a mistyped amount, such as 5,00 or $5
 _YEAR_OR_MONTH: Final = re.compile(r"\d{4}(-\d\d)?", re.ASCII)
 
 
@@ -45,6 +47,9 @@ def judge_order(compare: Callable[[Any, Any], bool], stored: Any, constant: Any)
         return compare(value.isoformat(), constant)
     if not constant and isinstance(stored, str | Decimal | date | time | timedelta):  # `> ""` tests for any content
         return compare(str(stored), constant)
+    if isinstance(value, Decimal) and not _SPELLING.match(constant):  # such as "1.3" and "1.2.0"
+        is_code = is_text and _NOT_FROM_DECIMAL.match(stored)
+        return compare(str(stored), constant) if is_code or _WORD_OR_VERSION.fullmatch(constant) else None
     if not is_text:
         return None
     if isinstance(_spelled_constant(constant), datetime | time | timedelta):
@@ -89,7 +94,7 @@ def spelled_value(text: str) -> SpelledValue | None:
             case "number":
                 return Decimal(text)
             case "moment":
-                return datetime.fromisoformat(text.upper())
+                return _spelled_moment(text.upper())
             case "time_of_day":
                 time_of_day = time.fromisoformat(text.upper())
                 return time.max if text.startswith("24") else time_of_day  # Python reads 24:00 as the start of the day
@@ -101,6 +106,14 @@ def spelled_value(text: str) -> SpelledValue | None:
 
 
 _spelled_constant: Final = lru_cache(maxsize=256)(spelled_value)
+
+
+def _spelled_moment(text: str) -> datetime:
+    """Also accepts the name of a zone at the end, as in `14:05 UTC` or `15:05+01:00[Europe/Paris]`."""
+    if (zone_name := _ZONE_NAME.search(text)) is None:
+        return datetime.fromisoformat(text)
+    moment = datetime.fromisoformat(text[: zone_name.start()])
+    return moment.replace(tzinfo=UTC) if zone_name[1] and moment.tzinfo is None else moment
 
 
 def _compact_date(text: str) -> SpelledValue | None:

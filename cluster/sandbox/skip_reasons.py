@@ -64,6 +64,9 @@ MOVED_ITEM: Final = SkipReason.of(
     "no id, and the item at that position may have been another one; use `lastgood repair`, or if `lastgood log` shows "
     "that it was not, roll back only this space, and put its index in place of * in both --where and --only",
 )
+SET_MEMBER: Final = SkipReason.of(
+    "set_member", "* cannot remove a member from a set or list; restore all its members with --only {} (only)"
+)
 OTHER_MIGRATIONS: Final = SkipReason.of(
     "other_migrations",
     "migrations_applied has changed since, so the old values may not fit; convert them with `lastgood repair`, or "

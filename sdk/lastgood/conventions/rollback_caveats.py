@@ -14,16 +14,17 @@ from lastgood.encoding.fields.migration_count import CROSSING_ADVICE
 
 LISTED_NAMES_MAX: Final = 20
 RELABELLED_NAMES_MAX: Final = 100
+UNDECIDABLE_NAMES_MAX: Final = 100
 
 # docs/rollback-reference.md explains each code.
 type SkipCode = Literal[
     "created_later", "deleted", "unchanged", "not_covered", "no_good_value", "outside_period", "unknown_author",
     "not_retained", "earlier_state_only", "deleted_member", "ambiguous_item", "not_restorable", "missing_cluster",
-    "moved_item", "other_migrations", "thinned_out", "good_after_author", "unknown_undo", "split_trade",
+    "moved_item", "other_migrations", "thinned_out", "good_after_author", "unknown_undo", "split_trade", "set_member",
 ]  # fmt: skip
 # With these codes, a space keeps its damage because the rollback might have restored a wrong value.
 WITHHELD_CODES: Final[frozenset[SkipCode]] = frozenset(
-    {"moved_item", "other_migrations", "thinned_out", "good_after_author", "unknown_undo", "split_trade"}
+    {"moved_item", "other_migrations", "thinned_out", "good_after_author", "unknown_undo", "split_trade", "set_member"}
 )
 
 
@@ -36,8 +37,13 @@ def migration_warning(result: SpacesRolledBack) -> str:
 
 
 def unknown_paths_refusal(subject: str, paths: str) -> str:
-    hint = 'write paths as a/b; strings are not compared with numbers, so quote a stored decimal: "5.00"'
-    return f"{subject} has what the condition names: {paths} ({hint})"
+    return f"{subject} has what the condition names: {paths} (write paths as a/b)"
+
+
+def undecidable_warning(explanations: dict[str, str]) -> str:
+    """Names the spaces that a condition has not selected because it is undecidable, and explains the first one."""
+    space, explanation = min(explanations.items())
+    return f"The condition cannot be evaluated for {_list_names(sorted(explanations))}. In {space}, {explanation}."
 
 
 def has_unattributed_changes(authors: Iterable[Overwritten | ChangedBy], change_count: int) -> bool:
@@ -95,6 +101,8 @@ def with_caveats(result: SpacesRolledBack) -> SpacesRolledBack:
     if result.skipped_trades:
         sides = [f"{trade.space} with {trade.other or 'another space'}" for trade in result.skipped_trades]
         warnings.append(f"Spaces are skipped so that these trades are not split: {_list_names(sides)}.")
+    if result.undecidable:
+        warnings.append(undecidable_warning(result.undecidable))
     if result.unexamined:
         warnings.append(
             f"The search did not examine {_count(result.unexamined, 'version')} after the period. A value may have "

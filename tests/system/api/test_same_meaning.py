@@ -81,6 +81,38 @@ def test_stored_nan_is_undecidable(store: Store, prefix: str) -> None:
     assert (result.deleted, result.skipped) == ([f"{prefix}debt"], {"undecidable": 2})
 
 
+def test_undecidable_states_are_named_with_advice(user: User, api: Client, store: Store, prefix: str) -> None:
+    store.put(f"{prefix}class", make_dataclass("State", [("wallets", list[Decimal])])([Decimal("0.00"), Decimal(5)]))
+    store.put(f"{prefix}dict", {"wallets": [Decimal("0.00")]})
+    store.put(f"{prefix}other", {})
+    where, advice = "wallets/* = 0", "wallets/* >= 0 and wallets/* <= 0"
+    options = "--prefix", prefix, "--where", where
+    listing = store.states(prefix, where=where)
+    assert ([row.space for row in listing], listing.unknown) == ([f"{prefix}dict"], 2)
+    for explanations in (
+        listing.undecidable,
+        api.good("GET", f"/v1/states?{urlencode({'prefix': prefix, 'where': where})}")["undecidable"],
+        store.delete_many(prefix=prefix, where=where, dry_run=True).undecidable,
+        store.rollback(prefix=prefix, where=where, dry_run=True).undecidable,
+    ):
+        assert [*explanations] == [f"{prefix}class"] and advice in explanations[f"{prefix}class"]
+    for command in (["list"], ["delete", "--dry-run"], ["rollback", "--dry-run"]):
+        output = user.run(*command, *options)
+        assert f"{prefix}class" in output and advice in output, command
+    assert len([*store.states(prefix, where=advice)]) == 2
+
+
+def test_rollback_of_the_members_of_a_set_advises_the_whole_set(user: User, store: Store, prefix: str) -> None:
+    state_class = make_dataclass("State", [("roles", set[str])])
+    for roles in ({"player"}, {"player", "admin"}):
+        store.put(f"{prefix}dict", {"roles": roles})
+        store.put(f"{prefix}class", state_class(roles))
+    command = "rollback", "--prefix", prefix, "--where", "roles/* = admin", "--only"
+    assert user.run(*command, "roles/*", code=1).count("--only roles") == 2
+    user.run(*command, "roles")
+    assert store.get(f"{prefix}dict")["roles"] == store.get(f"{prefix}class", state_class).roles == {"player"}
+
+
 def test_members_of_a_set_are_not_rolled_back_in_silence(user: User, store: Store, prefix: str) -> None:
     store.put(prefix, {"roles": {"player"}})
     store.space(prefix).snapshot("good")
@@ -101,6 +133,9 @@ def test_future_end_of_a_read_means_now(user: User, api: Client, store: Store, p
     assert [row["space"] for row in api.good("GET", f"/v1/changes?{period}")["spaces"]] == [prefix]
     assert "gold: 17 → -1" in user.run("diff", prefix, "version:1", until)
     assert api.good("GET", f"/v1/spaces/{prefix}/state/diff?from=version:1&to={until}")["changes"]
+    assert user.run("log", f"{prefix}@{until}", "gold") == user.run("log", prefix, "gold")
+    assert len(api.good("GET", f"/v1/spaces/{prefix}/state/log?path=gold&from={until}")["values"]) == 2
+    assert "in the future" in user.run("get", f"{prefix}@{until}", code=1)
     assert "in the future" in user.run("diff", prefix, until, code=1)
 
 

@@ -72,6 +72,7 @@ class Selection:
     seen: int = 0
     labelled: int = 0
     skipped: Counter[str] = field(default_factory=Counter)
+    undecidable: dict[str, str] = field(default_factory=dict)
 
 
 async def select_spaces(cluster: Cluster, criteria: Criteria, advance: Advance) -> Selection:
@@ -120,6 +121,7 @@ async def _find_matches(selection: Selection, criteria: Criteria, advance: Advan
     listing = StateListing(selection.cluster, request, decode_and_advance)
     etags = {row.space: row.etag async for row in listing}
     selection.skipped[UNDECIDABLE] += listing.unknown
+    selection.undecidable = listing.undecidable
     return etags
 
 

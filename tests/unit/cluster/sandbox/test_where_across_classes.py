@@ -15,6 +15,7 @@ import pytest
 from lastgood import JsonCodec
 from lastgood.encoding.codecs.anything import pack_anything
 from lastgood_server.cluster.sandbox.states import decode_for_display
+from lastgood_server.cluster.sandbox.undecidable import explain_undecidable
 from lastgood_server.cluster.sandbox.where import ConditionError, parse
 
 
@@ -31,6 +32,11 @@ MATRIX: list[tuple[Any, Any, dict[str, bool | None]]] = [
     (float, float("nan"), {"a < 0": None, 'a > "5"': None, "a != 0": None, "a = NaN": True}),
     (bool, True, {"a = true": True, "a > 0": None}),
     (str, "ann", {"a < bob": True, "a < 3": None, "a > 2027-01-05": None}),
+    (str, "2027-01-05 14:05:00 UTC", {"a < 2027-01-06": True, "a > 2027-01-05T14:30+01:00": True}),
+    (str, "2027-01-05 14:05:00 +0000 UTC", {'a < "2027-01-05 14:06 UTC"': True}),
+    (str, "2027-01-05T15:00:00+01:00[Europe/Paris]", {"a < 2027-01-05T14:30Z": True}),
+    (str, "1.3", {'a >= "1.2.0"': True, 'a < "1.4-beta"': True}),
+    (Decimal, Decimal("900"), {'a < "abc"': True, 'a < "5 EUR"': None}),
     (Rank, Rank.GOLD, {"a = gold": True, "a < silver": True}),
     (Decimal, Decimal("-4.50"), {"a < 0": True, 'a < "-10"': False, 'a = "-4.50"': True, "a = 3": False}),
     (Decimal, Decimal("45.00"), {'a < "5.00"': False, "a >= 45": True, 'a < "5,00"': None, 'a > ""': True}),
@@ -90,6 +96,36 @@ def test_verdict_does_not_depend_on_the_class(field_type: Any, value: Any, verdi
             assert max(condition.judge(state).values(), default=None) is expected, (saved_by, text)
             assert condition.judge_strictly(state) is expected, (saved_by, text)
             assert condition.comparisons[0].applies(state) is (expected is not None), (saved_by, text)
+
+
+@pytest.mark.parametrize("text", ["0.00", "0E-8", "0.1000000000000000000000", "1E+3"])
+def test_decimal_that_equals_a_number_is_never_unequal_in_silence(text: str) -> None:
+    condition = parse(f"a/* = {float(text)}")
+    for saved_by, state in stored_states(list[Decimal], [Decimal(text), Decimal(7)]).items():
+        assert True in condition.judge(state).values() or "a/* >= " in (explain_undecidable(condition, state) or ""), (
+            saved_by
+        )
+
+
+@pytest.mark.parametrize(
+    ("stored", "text", "advice"),
+    [
+        ("0.00", "a = 0", "a >= 0 and a <= 0"),
+        (17, 'a = "17"', "a = 17"),
+        ("900", 'a < "5000"', "a < 5000"),
+        ("soon", "a < 2027-01-06", 'a = "soon"'),
+        (Decimal("sNaN"), "a < 0", 'a = "sNaN"'),
+        ("true", "a != true", 'a = "true"'),
+    ],
+)
+def test_advice_for_an_undecidable_comparison_selects_the_state(stored: Any, text: str, advice: str) -> None:
+    assert (explain_undecidable(parse(text), {"a": stored}, is_strict=True) or "").endswith(f"`{advice}`")
+    assert parse(advice).judge_strictly({"a": stored})
+
+
+@pytest.mark.parametrize("state", [{}, {"a": None}, {"a": "x", "b": 1}, {"a": 1, "b": -1}])
+def test_missing_field_or_decided_condition_needs_no_explanation(state: Any) -> None:
+    assert explain_undecidable(parse("a < 0 and b < 0"), state) is None
 
 
 @pytest.mark.parametrize("value", [NOON, Decimal("4.50"), UUID(int=5)])
