@@ -5,7 +5,6 @@ declared the type. But the columns of a new table default to `ANY`, and those mu
 """
 
 import csv
-import marshal
 import re
 from collections.abc import Callable, Iterable, Iterator
 from itertools import chain, compress, islice
@@ -13,6 +12,7 @@ from tempfile import TemporaryFile
 from typing import Final, NamedTuple
 
 import apsw
+import msgspec
 
 from lastgood_server.tools.cli.extensions.sql.sqlformat import (
     BLOB_CELL,
@@ -26,6 +26,7 @@ Row = list[str | bytes | None]
 
 FLOAT_DIGITS_MAX: Final = 15  # the number of decimal digits that a float always preserves
 SAMPLE_LINES: Final = 20  # the number of lines that are examined to detect the separator, and a title above the header
+_LENGTH_BYTES: Final = 8  # of the prefix of each row in the temporary file
 _SEPARATORS: Final = {  # the common separators, each with its name and the commands that select it
     ",": ("commas", "`.import --csv`"),
     ";": ("semicolons", "`.mode csv` and `.separator ;`, without --csv"),
@@ -217,12 +218,14 @@ def _import_into_new_table(
             for column_name, value in zip(column_names, row, strict=True):
                 if column_name not in text_columns and isinstance(value, str) and _is_lossy_as_number(value):
                     text_columns[column_name] = value
-            marshal.dump(row, spool)
+            record = msgspec.msgpack.encode(row)
+            spool.write(len(record).to_bytes(_LENGTH_BYTES) + record)
             row_count += 1
         columns = [f"{quote_identifier(name)} {'TEXT' if name in text_columns else 'ANY'}" for name in column_names]
         db.execute(f"create table {quote_identifier(table)}({', '.join(columns)})")
         spool.seek(0)
-        _insert(db, table, column_names, (marshal.load(spool) for _ in range(row_count)))
+        records = (spool.read(int.from_bytes(spool.read(_LENGTH_BYTES))) for _ in range(row_count))
+        _insert(db, table, column_names, map(msgspec.msgpack.decode, records))
     return text_columns
 
 
