@@ -1,7 +1,6 @@
 """Operations whose selection or moment may be unintended are refused, and the advice of each refusal works."""
 
 import json
-import os
 import re
 import shlex
 import time
@@ -116,12 +115,9 @@ def test_restore_of_an_empty_prefix_is_a_usage_error(user: User, store: Store) -
     assert store.get("shop-1") == "good"
 
 
-def test_backup_of_two_prefixes_takes_two_commands(user: User, store: Store) -> None:
+def test_backup_takes_both_of_two_prefixes(user: User, store: Store) -> None:
     damage(store, "room-1", "player-1")
-    refusal = user.run("backup", "create", "repo", "--prefix", "room-", "--prefix", "player-", code=2)
-    assert "run the command once for each" in refusal and not os.listdir(user.folder)
-    for prefix in ("room-", "player-"):
-        user.run("backup", "create", "repo", "--prefix", prefix)
+    user.run("backup", "create", "repo", "--prefix", "room-", "--prefix", "player-")
     assert {backup["space"] for backup in user.json("backup", "list", "repo")} == {"room-1", "player-1"}
 
 
