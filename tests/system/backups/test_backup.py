@@ -567,12 +567,12 @@ def test_restore_all_reports_spaces_that_only_other_runs_contain(user: User) -> 
         user.run("backup", "run", "bk", "--prefix", name[:-1])
     drill = ("backup", "restore", "bk", "--all", "--drill")
     assert "all of left-1 came back" in user.run(*drill)
-    assert "left-1: repeat the command with --prefix left-" in user.run(*drill[:-1])
+    assert "left-1: to return to that run, repeat the command with --prefix left- --replace" in user.run(*drill[:-1])
     user.run("backup", "run", "bk", "--prefix", "")
     assert "--prefix" not in user.run(*drill)
     change(user, "right-1", b"newer")
     user.run("backup", "run", "bk", "right-1")
-    assert "right-1: restore each by its name" in user.run(*drill)
+    assert "right-1: to return to that run after a loss, restore each space by its name" in user.run(*drill)
 
 
 def test_referenced_key_backups_are_retained_and_damage_is_reported(user: User) -> None:

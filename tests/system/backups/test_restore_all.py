@@ -33,6 +33,10 @@ def open_update(user, **scope):
     return Client({"n1": user.endpoints[0]}).good("POST", "/v1/updates", request)["id"]
 
 
+def advised_options(output):
+    return re.findall(r"with (--prefix [\w-]+(?: --replace)?)", output)[-1].split()
+
+
 def turns(store, game):
     return {info.name.removeprefix(game.prefix): store.get(info.name)["turn"] for info in store.spaces(game.prefix)}
 
@@ -50,7 +54,9 @@ def test_missing_spaces_of_separate_runs_are_restored_and_the_others_are_named(u
     players.play(2, [1])
     output = rooms.backup("restore", "--all", *options)
     assert (turns(store, players), turns(store, rooms)) == ({"0": 1, "1": 2}, {"0": 1})
-    assert f"{players.name(1)}: repeat the command with --prefix {players.prefix}" in output
+    assert f"newer backup of {players.name(1)}" in output
+    rooms.backup("restore", "--all", *advised_options(output))
+    assert turns(store, players) == {"0": 1, "1": 1}
 
 
 def test_missing_space_of_an_overlapping_run_fails_the_restore(user, store):
@@ -62,15 +68,59 @@ def test_missing_space_of_an_overlapping_run_fails_the_restore(user, store):
     lose(store, game)
     failure = game.backup("restore", "--all", code=1)
     assert turns(store, game) == {"0": 1} and f"not restored: {game.name(1)}" in failure
-    game.backup("restore", "--all", *re.findall(r"with (--prefix) ([\w-]+)", failure)[0])
+    game.backup("restore", "--all", *advised_options(failure))
     assert turns(store, game) == {"0": 1, "1": 1}
+
+
+def test_newer_backup_by_name_takes_precedence_over_an_older_prefix(user, store):
+    shops, players = Game(user), Game(user)
+    shops.play(1, [0, 1])
+    shops.back_up()
+    store.space(shops.name(1)).delete()
+    shops.play(2, [0])
+    shops.backup("create", shops.name(0))
+    players.play(1, [0])
+    players.back_up()
+    lose(store, shops, players)
+    failure = shops.backup("restore", "--all", code=1)
+    assert (turns(store, shops), turns(store, players)) == ({"0": 2}, {"0": 1})
+    shops.backup("restore", re.findall(r"by its name, as in ([\w@-]+)", failure)[-1])
+    assert turns(store, shops) == {"0": 2, "1": 1}
+
+
+def test_drill_tests_the_spaces_of_a_newer_run_whether_or_not_they_exist(user, store):
+    game = Game(user)
+    game.play(1, [0])
+    game.backup("create", "--prefix", "")
+    game.play(2, [0, 1])
+    game.back_up()
+    for _ in range(2):
+        assert f"all of {game.name(1)} came back" in game.backup("restore", "--all", "--drill")
+        lose(store, game)
+    failure = game.backup("restore", "--all", code=1)
+    game.backup("restore", "--all", *advised_options(failure))
+    assert turns(store, game) == {"0": 2, "1": 2}
+
+
+def test_prefix_that_never_had_a_space_fails_every_run_but_spares_the_others(user, store):
+    players, rooms = Game(user), Game(user)
+    options = "--prefix", players.prefix, "--prefix", rooms.prefix
+    for turn in (1, 2):
+        players.play(turn, [turn])
+        assert f"no space begins with {rooms.prefix!r}" in players.backup("create", *options, code=1)
+        lose(store, players)
+        players.backup("restore", "--all")
+        assert turns(store, players)[str(turn)] == turn
+    rooms.play(1, [0])
+    for _ in range(2):
+        players.backup("create", *options)
+        store.space(rooms.name(0), create=True).delete()
 
 
 def test_several_prefixes_make_one_run(user, store):
     players, rooms, others = games = Game(user), Game(user), Game(user)
     for game in games:
         game.play(1, [0, 1])
-    assert "'misspelled-'" in players.backup("create", "--prefix", players.prefix, "--prefix", "misspelled-", code=1)
     players.back_up("--prefix", rooms.prefix)
     store.space(players.name(1)).delete()
     rooms.play(2, [0])

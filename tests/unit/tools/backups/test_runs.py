@@ -118,3 +118,12 @@ async def test_wider_run_without_matching_spaces_is_not_selected(other_spaces: d
         await consistent(repository, "room-", None, ONE)
     await note(repository, "one", None, 3, {"room-1": "r3"})
     assert await consistent(repository, "room-", None, ONE) == {"room-1": "r3"}
+
+
+async def test_run_that_a_newer_one_supersedes_adds_nothing() -> None:
+    repository = Repository(Memory({}, random.Random(1)))
+    await note(repository, "one", "player-", 1, {"player-1": "old"})
+    await note(repository, "one", None, 2, {"player-1": "new", "room-1": "old"})
+    await note(repository, "one", "room-", 3, {"room-1": "new"})
+    (other_run,) = (await runs.select_restore_point(repository, "", None, ONE)).other_runs
+    assert (other_run.run.prefix, other_run.names, other_run.is_separate) == (None, ["player-1"], False)
