@@ -72,3 +72,16 @@ def test_released_client_sends_numbers_and_empty_prefixes(tmp_path: Path) -> Non
         done = subprocess.run(command, env=os.environ | environ_of(LAST), capture_output=True, text=True, timeout=60)
         assert done.returncode == 0, done.stderr
         assert store.get("player-ann") == cases.GOOD
+
+
+def test_released_node_refuses_the_rollback_of_one_key_with_a_workaround(tmp_path: Path) -> None:
+    with (
+        LocalCluster.create(tmp_path / "c", nodes=1, env=environ_of(LAST)).up() as cluster,
+        lastgood.sync.connect(cluster.endpoints) as store,
+    ):
+        store.kv.put("cfg/limit", "good")
+        good_index = store.kv.list("cfg/limit").index
+        store.kv.put("cfg/limit", "bad")
+        with pytest.raises(lastgood.BadRequest, match="recurse=True"):
+            store.kv.rollback("cfg/limit", good_index)
+        assert store.kv.rollback("cfg/limit", good_index, recurse=True).keys == 1

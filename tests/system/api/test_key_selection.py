@@ -1,9 +1,11 @@
 """A rollback of keys selects the same keys through the command, Python and HTTP."""
 
 import json
+import re
 import shlex
 from collections.abc import Callable, Iterator
 from datetime import timedelta
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import pytest
@@ -114,10 +116,25 @@ def test_previous_feature_level_rolls_back_one_key_only_if_no_longer_one_has_cha
     with lastgood.sync.connect(started(settings={"level_max": 13}).endpoints) as store:
         good_index = write(store, GOOD)
         write(store, BAD)
-        with pytest.raises(lastgood.Conflict, match="feature level 14"):
-            store.kv.rollback("cfg/limit", good_index)
+        for roll_back in (store.kv.rollback, store.kv.rollback_dry_run):
+            with pytest.raises(lastgood.Conflict, match="feature level 14"):
+                roll_back("cfg/limit", good_index)
         assert store.kv.rollback("cfg/limit_max", good_index).keys == 1
         assert read(store) == BAD | {"cfg/limit_max": b"100"}
+
+
+def test_previous_feature_level_names_the_command_that_restores_one_key(started: Any, tmp_path: Path) -> None:
+    user = User(started(settings={"level_max": 13}), tmp_path)
+    with lastgood.sync.connect(user.endpoints) as store:
+        good_index = write(store, GOOD | {"cfg/gone": b"-1 isn't much"})
+        write(store, BAD)
+        for key in ("cfg/limit", "cfg/new", "cfg/gone"):
+            refusal = user.run("kv", "rollback", key, "--to", good_index, code=1)
+            user.run(*shlex.split(re.findall(r"`lastgood (kv .*?)`", refusal)[0]))
+            assert store.kv.rollback(key, good_index).keys == 0
+        assert read(store) == {
+            "cfg/limit": b"10", "cfg/limit_max": b"500", "cfg/newer": b"1", "cfg/gone": b"-1 isn't much"
+        }  # fmt: skip
 
 
 def test_unknown_name_without_longer_changes_is_no_error(store: Store) -> None:

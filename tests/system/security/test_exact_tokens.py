@@ -97,6 +97,17 @@ def test_own_key_can_be_read_written_and_rolled_back(cluster, admin, shop, user)
     assert shop.kv.get("shop-1").value == b"1" and http_status(cluster, "/v1/kv/shop-1") == 200
 
 
+def test_own_key_can_be_listed_and_watched(admin, shop, user):
+    for command in ("list", "history"):
+        assert "--exact" in user.run("kv", command, "shop-1", code=1)
+        output = user.run("kv", command, "shop-1", "--exact")
+        assert "shop-1" in output and "shop-12" not in output
+    assert {change.key for change in admin.kv.history("shop-1", exact=True)} == {"shop-1"}
+    index = shop.kv.list("shop-1", exact=True).index
+    admin.kv.put("shop-1", "2")
+    assert [entry.value for entry in shop.kv.list("shop-1", index, exact=True).entries] == [b"2"]
+
+
 def test_own_space_can_be_saved_rolled_back_and_exported(admin, shop, user):
     user.run("snapshot", "create", "shop", "--label", "good")
     for selection in (["--to", "good"], ["--where", "gold < 0", "--only", "gold"]):
