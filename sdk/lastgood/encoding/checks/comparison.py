@@ -7,6 +7,7 @@ the work runs in C.
 import dataclasses
 from collections.abc import Iterator
 from datetime import UTC, datetime, time, timedelta
+from decimal import Decimal
 from itertools import chain, repeat
 from operator import attrgetter
 from typing import Any, Final
@@ -36,6 +37,8 @@ def are_identical(saved: Any, loaded: Any) -> bool:
             return False
         for cls, saved_values, loaded_values in groups:
             if cls in CONTAINER_TYPES and list(map(len, saved_values)) != list(map(len, loaded_values)):
+                return False
+            if cls is Decimal and any(map(Decimal.is_snan, saved_values)):  # comparing one raises an error
                 return False
             child_pairs = list(_child_columns(cls, saved_values, loaded_values))
             if not child_pairs and saved_values != loaded_values:

@@ -16,6 +16,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import datetime, time
+from decimal import Decimal, InvalidOperation
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -215,8 +216,11 @@ def find_differences(saved_root: Any, loaded_root: Any, name: str, *, is_exact: 
     pending = [(name, saved_root, loaded_root)]
     while pending:
         path, saved, loaded = pending.pop()
-        if not is_exact and saved == loaded:
-            continue
+        try:
+            if not is_exact and saved == loaded:
+                continue
+        except InvalidOperation:  # it contains a signaling NaN
+            pass
         description = _describe_difference(saved, loaded)
         if description is not None:
             yield Difference(path, description, saved, loaded)
@@ -246,6 +250,8 @@ def _describe_difference(saved: Any, loaded: Any) -> str | None:
     if isinstance(saved, list | tuple):
         return None if len(saved) == len(loaded) else f"{len(saved)} items come back as {len(loaded)}"
     if isinstance(saved, msgspec.Struct) or dataclasses.is_dataclass(saved) or is_model(type(saved)):
+        return None
+    if isinstance(saved, Decimal) and saved.is_nan() and loaded.is_nan():
         return None
     is_time = isinstance(saved, datetime | time)
     saved_key = instant_key(saved) if is_time else saved

@@ -83,9 +83,10 @@ def check_loads_as_expected(state: Any, expected: Any, loaded: Any, name: str) -
 def _validate(model: Any) -> tuple[Any, Any]:
     """Returns the model to save, which is `model` itself unless a validator changes it, and its plain values."""
     name = type(model).__name__
-    data = to_plain(model)
+    container_types = set[type]()
+    data = to_plain(model, container_types)
     loaded = _reload(type(model), data)
-    check_deque_limits(model, loaded, type(model), name)
+    check_containers(model, loaded, type(model), container_types, name)
     difference = next(find_differences(model, loaded, name, is_exact=False), None)
     if difference is None:
         return model, data
@@ -120,13 +121,20 @@ def _declares_deques(declared_type: Any) -> bool:
     return any((get_origin(hint) or hint) is deque for hint in types_within(declared_type))
 
 
-def check_deque_limits(saved: Any, loaded: Any, declared_type: Any, name: str) -> None:
-    """Raises Unsavable if a deque within a model loses its `maxlen`, which `==` ignores."""
-    if _declares_deques(declared_type):
-        _compare_limits(saved, loaded, name)
+def check_containers(saved: Any, loaded: Any, declared_type: Any, container_types: set[type], name: str) -> None:
+    """Raises Unsavable if a container within a model loses behavior that `==` ignores: the `maxlen` of a deque, or
+    the value of a missing key. `container_types` has the types of all mappings within `saved`."""
+    if _declares_deques(declared_type) or any(hasattr(cls, "__missing__") for cls in container_types):
+        _compare_containers(saved, loaded, name)
 
 
-def _compare_limits(saved: Any, loaded: Any, path: str) -> None:
+def _compare_containers(saved: Any, loaded: Any, path: str) -> None:
+    if isinstance(saved, dict) and hasattr(saved, "__missing__") and type(loaded) is dict:
+        raise Unsavable(
+            f"{path}: a {type(saved).__name__} comes back as a dict, so a missing key would raise KeyError; declare "
+            "its type, as in defaultdict[str, int] or Counter[str], or convert it with dict()",
+            path=path,
+        )
     if isinstance(saved, deque) and saved.maxlen not in (None, getattr(loaded, "maxlen", None)):
         raise Unsavable(
             f"{path}: a deque comes back without maxlen={saved.maxlen}, so it would grow without limit; add "
@@ -134,7 +142,7 @@ def _compare_limits(saved: Any, loaded: Any, path: str) -> None:
             path=path,
         )
     for (step, child), (_, loaded_child) in zip(children(saved), children(loaded), strict=False):
-        _compare_limits(child, loaded_child, path + step)
+        _compare_containers(child, loaded_child, path + step)
 
 
 def _are_clock_readings(first: Any, second: Any) -> bool:

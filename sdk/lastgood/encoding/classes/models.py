@@ -31,25 +31,31 @@ _COLLECTION_TYPES: Final = (list, tuple, set, frozenset, deque)
 _ALIAS_DEPTH_MAX: Final = 4  # a type alias may contain itself
 
 
-def to_plain(value: Any) -> Any:
-    """Returns a copy of a value within a model. Types that plain values lack, such as URLs, get their JSON form."""
+def to_plain(value: Any, mapping_types: set[type] | None = None) -> Any:
+    """Returns a copy of a value within a model. Types that plain values lack, such as URLs, get their JSON form.
+
+    The types of all mappings are added to `mapping_types`.
+    """
     cls = type(value)
     if cls in PLAIN_TYPES:
         return value
     if isinstance(value, Enum):
         return to_plain(value.value)
     if is_model(cls):
-        return to_plain(saved_form(value))
+        return to_plain(saved_form(value), mapping_types)
     if dataclasses.is_dataclass(cls):
-        return {field.name: to_plain(getattr(value, field.name)) for field in dataclasses.fields(cls)}
+        return {field.name: to_plain(getattr(value, field.name), mapping_types) for field in dataclasses.fields(cls)}
     if isinstance(value, Mapping):
-        return {to_plain(key): to_plain(item) for key, item in value.items()}
+        if mapping_types is not None:
+            mapping_types.add(cls)
+        return {to_plain(key): to_plain(item, mapping_types) for key, item in value.items()}
     if isinstance(value, set | frozenset):
         if _holds_objects(value):
             return in_stable_order(list(map(to_plain, value)))
         return (set if isinstance(value, set) else frozenset)(map(to_plain, value))
     if isinstance(value, _COLLECTION_TYPES):
-        return (tuple if isinstance(value, tuple) else list)(map(to_plain, value))
+        items = [to_plain(item, mapping_types) for item in value]
+        return tuple(items) if isinstance(value, tuple) else items
     return sys.modules["pydantic_core"].to_jsonable_python(value, fallback=str)
 
 

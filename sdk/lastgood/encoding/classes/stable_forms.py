@@ -5,7 +5,7 @@ zone to UTC. The *stable form* of a value is plain data with sorted lists in pla
 """
 
 import dataclasses
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Iterator
 from datetime import UTC, datetime, timedelta
 from enum import Enum
 from functools import lru_cache
@@ -14,6 +14,7 @@ from itertools import chain, groupby, repeat
 from operator import attrgetter
 from types import NoneType
 from typing import Any, Final
+from zoneinfo import ZoneInfo
 
 import msgspec
 from msgspec import inspect
@@ -35,9 +36,8 @@ def field_names(cls: Any) -> list[tuple[str, str]] | None:
     return None if fields is None else [(field.name, field.name) for field in fields]
 
 
-def declared_unstable_types(root: inspect.Type) -> frozenset[type]:
-    """Returns those of UNSTABLE_TYPES that a declared type can hold. A set in `Any` would not be loaded as a set."""
-    types = set[type]()
+def nodes_within(root: inspect.Type) -> Iterator[inspect.Type]:
+    """Yields a declared type and all types within it, once each."""
     visited_ids = set[int]()
     pending = [root]
     while pending:
@@ -45,23 +45,38 @@ def declared_unstable_types(root: inspect.Type) -> frozenset[type]:
         if id(node) in visited_ids:
             continue
         visited_ids.add(id(node))
+        yield node
+        if isinstance(node, inspect.Metadata):
+            pending.append(node.type)
+        elif isinstance(node, inspect.NamedTupleType):
+            pending += [field.type for field in node.fields]
+        else:
+            pending += [child for _, child in child_types(node)]
+
+
+def declared_unstable_types(root: inspect.Type) -> frozenset[type]:
+    """Returns those of UNSTABLE_TYPES that a declared type can hold. A set in `Any` would not be loaded as a set."""
+    types = set[type]()
+    for node in nodes_within(root):
         if isinstance(node, inspect.SetType | inspect.FrozenSetType):
             types.add(set)
         elif isinstance(node, inspect.DateTimeType | inspect.AnyType):
             types.add(datetime)
-        elif isinstance(node, inspect.Metadata):
-            pending.append(node.type)
-        elif isinstance(node, inspect.NamedTupleType):
-            pending += [field.type for field in node.fields]
-        pending += [child for _, child in child_types(node)]
     return frozenset(types)
+
+
+@lru_cache(maxsize=256)
+def declared_fields(cls: Any) -> tuple[inspect.Field, ...] | None:
+    """Returns None for a class that is only saved, because msgspec cannot decode it."""
+    try:
+        return tuple(inspect.type_info(cls).fields)  # type: ignore[attr-defined]
+    except AttributeError, NameError, TypeError, RecursionError:
+        return None
 
 
 @lru_cache(maxsize=1024)
 def _fields_that_can_hold(cls: Any, types: frozenset[type]) -> list[str]:
-    try:
-        fields = inspect.type_info(cls).fields  # type: ignore[attr-defined]
-    except AttributeError, NameError, TypeError, RecursionError:  # the class is only saved, and never decoded
+    if (fields := declared_fields(cls)) is None:
         return [name for name, _ in field_names(cls) or ()]
     return [field.name for field in fields if types & declared_unstable_types(field.type)]
 
@@ -103,6 +118,8 @@ def find_unstable_types(values: list[Any], types: frozenset[type] = UNSTABLE_TYP
             if cls is datetime:
                 if not are_naive_or_utc(items):
                     unstable_types.add(datetime)
+                    if ZoneInfo in types and any(isinstance(time.tzinfo, ZoneInfo) for time in items):
+                        unstable_types.add(ZoneInfo)
             elif cls is dict or cls in COLLECTION_TYPES:
                 if cls in (set, frozenset) and max(map(len, items)) > 1:
                     unstable_types.add(set)
@@ -116,12 +133,23 @@ def find_unstable_types(values: list[Any], types: frozenset[type] = UNSTABLE_TYP
     return unstable_types & types
 
 
+def has_named_zones(value: Any) -> bool:
+    """Returns whether a value has a time whose zone is more than a UTC offset."""
+    return ZoneInfo in find_unstable_types([value], frozenset({datetime, ZoneInfo}))
+
+
 def with_offset(time: datetime) -> datetime | str:
     """Returns a time as RFC 3339 text, which every release loads with its UTC offset. Raises ValueError."""
     offset = time.utcoffset()
     if offset and offset % timedelta(minutes=1):
         raise ValueError(f"the UTC offset of {time} has seconds, which cannot be stored; convert the time to UTC")
     return time.isoformat() if offset else time
+
+
+class _ObjectKey(dict[Any, Any]):
+    """The fields of an object that is the key of a dict."""
+
+    __hash__ = object.__hash__  # type: ignore[assignment]
 
 
 def to_stable_form(value: Any, convert_zoned_time: Callable[[datetime], Any] = with_offset) -> Any:
@@ -133,7 +161,9 @@ def to_stable_form(value: Any, convert_zoned_time: Callable[[datetime], Any] = w
             return value if value.tzinfo in (None, UTC) else convert_zoned_time(value)
         if isinstance(value, dict):
             return {
-                key if type(key) is str else convert_key(key): item if type(item) in _SCALAR_TYPES else convert(item)
+                key if type(key) in _SCALAR_TYPES else as_hashable(convert(key)): (
+                    item if type(item) in _SCALAR_TYPES else convert(item)
+                )
                 for key, item in value.items()
             }
         if isinstance(value, COLLECTION_TYPES):
@@ -148,11 +178,10 @@ def to_stable_form(value: Any, convert_zoned_time: Callable[[datetime], Any] = w
                 fields[stored_name] = item if type(item) in _SCALAR_TYPES else convert(item)
         return list(fields.values()) if config and config.array_like else fields
 
-    def convert_key(key: Any) -> Any:
-        """The result must be hashable, so an object stays as it is."""
-        if isinstance(key, tuple | frozenset):
-            return tuple(map(convert_key, in_stable_order(key) if isinstance(key, frozenset) else key))
-        return convert(key) if type(key) is datetime else key
+    def as_hashable(form: Any) -> Any:
+        if type(form) is list:
+            return tuple(map(as_hashable, form))
+        return _ObjectKey(form) if type(form) is dict else form
 
     return convert(value)
 

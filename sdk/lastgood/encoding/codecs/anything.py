@@ -173,6 +173,12 @@ def repack_with_schema(memento: Memento, state: Any) -> Memento:
     return msgspec.structs.replace(memento, payload=encode_payload(format_module, state, memento.schema))
 
 
+def pack_with_offsets(state: Any) -> Memento:
+    """Packs a dataclass or Struct as a codec of version 1 does, so that its times keep only their UTC offsets."""
+    cls: Any = type(state)
+    return _codec_of(cls).pack(state)
+
+
 @lru_cache(maxsize=256)
 def _codec_of(cls: Any) -> Codec[Any]:
     return ProtobufCodec(cls, version=1) if hasattr(cls, "DESCRIPTOR") else StructCodec(cls, version=1)

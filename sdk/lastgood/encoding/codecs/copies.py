@@ -6,13 +6,14 @@ over from the original. An object is *shared* if one state refers to it more tha
 """
 
 import copy
+import threading
 from collections import Counter, deque
 from collections.abc import Collection
 from contextlib import suppress
 from gc import get_referents, is_tracked
 from itertools import compress, count
 from operator import length_hint
-from types import NoneType
+from types import FunctionType, ModuleType, NoneType
 from typing import Any, Final
 
 import msgspec
@@ -24,6 +25,7 @@ SCALAR_TYPES: Final = frozenset({NoneType, bool, int, float, str, bytes})
 REBUILDABLE_TYPES: Final = frozenset({list, tuple, set})  # `cls(items)` creates these
 STATE_CONTAINER_TYPES: Final = REBUILDABLE_TYPES | {dict, bytearray}  # traversed within a state
 EXCLUDED_CONTAINER_TYPES: Final = (dict, list, tuple, set, deque)  # searched within excluded fields
+LOCK_TYPES: Final = (threading.Lock, type(threading.RLock()))
 REFERENCE_DEPTH_MAX: Final = 4  # how deeply an excluded field is searched for references to saved objects
 
 
@@ -258,7 +260,11 @@ def clone_state(state: Any, codec: Codec[Any]) -> Any:
 
 
 def copy_state(state: Any) -> Any:
-    """Returns a deep copy that shares only sentinels, and values that cannot be copied, such as locks."""
+    """Returns a deep copy of a default, which shares its sentinels and locks.
+
+    A field of a class may be excluded from saves, so a value there that cannot be copied, such as a connection, is
+    shared too. Anywhere else, such a value raises TypeError.
+    """
     if _is_sentinel(state):
         return state
     with suppress(Exception):  # arrays compare by element, so that comparing their containers fails too
@@ -266,40 +272,56 @@ def copy_state(state: Any) -> Any:
             return duplicate
     memo = dict[int, Any]()  # `deepcopy` shares an object that is mapped to itself
     visited_ids = set[int]()
-    pending = [state]
+    pending = [(state, False)]
     while pending:
-        value = pending.pop()
-        if id(value) in visited_ids or type(value) in SCALAR_TYPES:
+        value, is_in_field = pending.pop()
+        cls: Any = type(value)
+        if id(value) in visited_ids or cls in SCALAR_TYPES:
             continue
         visited_ids.add(id(value))
         if _is_sentinel(value):
             memo[id(value)] = value
-        elif value is state or _holds_data(value):
-            pending += get_referents(value)
-        elif not _can_copy(value):
-            memo[id(value)] = value
+        elif (is_object := has_fields(cls) or is_model(cls)) or isinstance(value, EXCLUDED_CONTAINER_TYPES):
+            pending += [(child, is_in_field or is_object) for child in get_referents(value)]
+        elif not _can_copy(value, {}):
+            if _can_copy(value, locks := _locks_within(value)):
+                memo |= locks
+            elif is_in_field:
+                memo[id(value)] = value
+            else:
+                raise TypeError(
+                    f"the default contains a {cls.__qualname__}, which cannot be copied, so all callers would share "
+                    "it; remove it from the default, and add it to the state after the load"
+                )
     duplicate = copy.deepcopy(state, memo)
     return (*duplicate,) if type(duplicate) is tuple else duplicate  # `deepcopy` returns a tuple of constants itself
 
 
-def _holds_data(value: Any) -> bool:
-    return isinstance(value, EXCLUDED_CONTAINER_TYPES) or has_fields(type(value)) or is_model(type(value))
-
-
 def _is_sentinel(value: Any) -> bool:
-    """Returns whether an object equals only itself, and has no attributes other than names."""
-    if _holds_data(value) or type(value).__eq__ is not object.__eq__:  # type: ignore[comparison-overlap]
+    """Returns whether an object has an identity, but no data."""
+    cls: Any = type(value)
+    if isinstance(value, (*LOCK_TYPES, ModuleType)) or cls.__name__.lower() == "sentinel":  # as in PEP 661
+        return True
+    has_no_attributes = not getattr(value, "__dict__", None) and not getattr(value, "__slots__", None)
+    if not has_no_attributes or cls.__eq__ is not object.__eq__ or has_fields(cls):
         return False
-    attributes = [
-        *getattr(value, "__dict__", {}).values(),
-        *(getattr(value, name, "") for name in getattr(value, "__slots__", ())),
-    ]
-    return all(type(attribute) is str for attribute in attributes)
+    return cls.__new__ is object.__new__ and _can_copy(value, {})  # a built-in type has data outside of attributes
 
 
-def _can_copy(value: Any) -> bool:
+def _locks_within(root: Any) -> dict[int, Any]:
+    values_by_id = dict[int, Any]()
+    pending = [root]
+    while pending:
+        value = pending.pop()
+        if id(value) not in values_by_id and not isinstance(value, type | ModuleType | FunctionType):
+            values_by_id[id(value)] = value
+            pending += get_referents(value)
+    return {key: value for key, value in values_by_id.items() if isinstance(value, LOCK_TYPES)}
+
+
+def _can_copy(value: Any, shared: dict[int, Any]) -> bool:
     try:
-        copy.deepcopy(value)
+        copy.deepcopy(value, dict(shared))
     except Exception:
         return False
     return True

@@ -21,6 +21,7 @@ import msgspec
 from lastgood.encoding.checks.comparison import DEPTH_MAX
 from lastgood.encoding.checks.diagnostics import INT_MAX, INT_MIN, explain_encoding_errors
 from lastgood.encoding.checks.model_validation import dump_model
+from lastgood.encoding.checks.nested_objects import declares_object_keys, untyped_columns, untyped_fields
 from lastgood.encoding.checks.proving import (
     DEFERRED_CHECK_BYTES_MIN,
     VALUES_PER_STEP,
@@ -38,7 +39,7 @@ from lastgood.encoding.classes.stable_forms import (
     may_have_timestamps,
     to_stable_form,
 )
-from lastgood.encoding.frame import FINGERPRINT_BYTES, Kind, Memento
+from lastgood.encoding.frame import FINGERPRINT_BYTES, Kind, Memento, Unsavable
 from lastgood.process.listing import AwaitedListing
 
 EXTENSION_CODE: Final = 1
@@ -69,10 +70,24 @@ def pack_plain(value: Any, name: str, *, exact: bool = False, deferred_checks: D
         except TypeError, OverflowError:
             is_native_msgpack = False
         if not is_native_msgpack:
-            extended_value = _with_extensions(value, reject, exact)
-            kind = Kind.PLAIN
-            payload = msgspec.msgpack.encode(extended_value, enc_hook=reject)
+            try:
+                kind = Kind.PLAIN
+                payload = msgspec.msgpack.encode(_with_extensions(value, reject, exact), enc_hook=reject)
+            except msgspec.DecodeError:
+                kind = Kind.STRUCT
+                payload = _encode_with_object_keys(value, name, reject)
     return Memento(kind=kind, schema=name, version=1, fingerprint=NO_SCHEMA, payload=payload)
+
+
+def _encode_with_object_keys(value: Any, name: str, reject: Converter) -> bytes:
+    """Only a typed decoder can read such keys. It knows no extensions, so the times keep only their UTC offsets."""
+    payload = msgspec.msgpack.encode(to_stable_form(value), enc_hook=reject)
+    if not any(_check_round_trip(value, payload, False, is_stable=True)):
+        raise Unsavable(
+            f"{name} has a dict whose keys are objects, so it cannot also have a set, a Decimal or the like without a "
+            "declared type; make the state a dataclass that declares all types, or use tuples as keys"
+        )
+    return payload
 
 
 def unpack_plain(payload: bytes | memoryview, type: Any = Any, dec_hook: Any = None) -> Any:
@@ -99,8 +114,9 @@ def _without_string_enum(value: Any) -> Any:
     return value.value if _is_string_enum(cls) else value
 
 
-def _check_round_trip(value: Any, payload: bytes, exact: bool) -> Iterator[bool | None]:
-    """Yields True if msgpack preserves the whole value without extensions.
+def _check_round_trip(value: Any, payload: bytes, exact: bool, *, is_stable: bool = False) -> Iterator[bool | None]:
+    """Yields True if msgpack preserves the whole value without extensions. `is_stable` says that `payload` has the
+    stable form of the value.
 
     It processes *columns*, which are lists of values at the same depth, so that nearly all of the work runs in C. It
     periodically yields None, so that the caller can let other tasks run.
@@ -134,9 +150,11 @@ def _check_round_trip(value: Any, payload: bytes, exact: bool) -> Iterator[bool 
             for cls in filter(can_be_unstable, special_types):
                 unstable_types = unstable_types or (UNSTABLE_TYPES if may_have_timestamps(payload) else ONLY_SETS)
                 objects = column if len(classes) == 1 else [item for item in column if type(item) is cls]
-                for field_values in columns_that_can_hold(cls, objects, unstable_types):
+                for field_values in () if is_stable else columns_that_can_hold(cls, objects, unstable_types):
                     if find_unstable_types(field_values, unstable_types):
                         return
+                for untyped_values in untyped_columns(cls, objects) if untyped_fields(cls) else ():
+                    pending += [(depth + 1, part) for part in split_into_columns(untyped_values)]
             if special_types == non_scalar_types:
                 continue
             column = [item for item in column if type(item) in container_types]
@@ -178,9 +196,10 @@ def _with_extensions(value: Any, reject: Converter, exact: bool) -> Any:
     if cls not in EXTENSION_TYPES or (cls is time and value.tzinfo is not None):
         if is_model(cls) and not exact:
             return _with_extensions(dump_model(value), reject, exact)
-        if not exact and can_be_unstable(cls):
+        if not exact and (can_be_unstable(cls) or (_is_object(cls) and declares_object_keys(cls))):
+            _reject_untyped_losses(value, reject)
             payload = _encode_object(value, reject)
-            unpack_plain(payload)  # raises if the keys of a dict are objects, which only a typed decoder can read
+            unpack_plain(payload)  # raises DecodeError if the keys of a dict are objects
             return msgspec.Raw(payload)
         return value if (_is_object(cls) or _is_string_enum(cls)) and not exact else reject(value)
     name, split, _ = EXTENSION_TYPES[cls]
@@ -191,6 +210,21 @@ def _with_extensions(value: Any, reject: Converter, exact: bool) -> Any:
     elif cls in (tuple, set, frozenset):
         parts = [_with_extensions(part, reject, True) for part in parts]
     return msgspec.msgpack.Ext(EXTENSION_CODE, msgspec.msgpack.encode((name, parts), enc_hook=reject))
+
+
+def _reject_untyped_losses(value: Any, reject: Converter) -> None:
+    """Rejects a value that an object declares as `Any`, and that would be loaded with another type."""
+    cls: Any = type(value)
+    if cls in LOSSLESS_TYPES or cls is int or (cls is datetime and value.tzinfo is not None) or _is_string_enum(cls):
+        return
+    if cls in (list, tuple, AwaitedListing):
+        children = value
+    elif cls is dict:
+        children = _flatten_items(value)
+    else:
+        children = chain.from_iterable(untyped_columns(cls, [value])) if _is_object(cls) else reject(value)
+    for child in children:
+        _reject_untyped_losses(child, reject)
 
 
 class _ZonedTime:

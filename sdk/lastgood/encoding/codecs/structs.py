@@ -19,6 +19,7 @@ from lastgood.api.names import ensure_list
 from lastgood.encoding.checks import diagnostics
 from lastgood.encoding.checks.comparison import are_identical
 from lastgood.encoding.checks.diagnostics import explain_encoding_errors
+from lastgood.encoding.checks.nested_objects import find_unstored_field
 from lastgood.encoding.checks.proving import (
     DEFERRED_CHECK_BYTES_MIN,
     DeferredChecks,
@@ -133,11 +134,13 @@ class VersionedCodec:
                 f"codec the reverse renamed=, version={stored_version + 1} and readable_from={stored_version + 1}"
             )
         if stored_version == version and self._has_other_fields(memento):
-            raise Incompatible(
-                f"{name}: the memento and this code both have version {version}, but their fields differ "
-                f"({memento.fingerprint.hex()[:8]} and {self._fingerprint.hex()[:8]}); increase version= whenever the "
-                "fields change"
-            )
+            raise self._other_fields_error(f"{memento.fingerprint.hex()[:8]} and {self._fingerprint.hex()[:8]}")
+
+    def _other_fields_error(self, evidence: str) -> Incompatible:
+        return Incompatible(
+            f"{self.name}: the memento and this code both have version {self.version}, but their fields differ "
+            f"({evidence}); increase version= whenever the fields change"
+        )
 
 
 def encode_payload(format_module: Any, value: Any, name: str) -> bytes:
@@ -330,6 +333,9 @@ class _TypedCodec[S](VersionedCodec):
                 plain_data = unpack_plain(memento.payload)
                 plain_data = self._renames(plain_data, report_two_names) if self._renames else plain_data
                 saved_state = msgspec.convert(plain_data, self._mirror.saved_type)
+                # The plain form has no fingerprint, because release 0.13.0 would then rewrite it as JSON.
+                if memento.version == self.version and (field := find_unstored_field(saved_state, plain_data)):
+                    raise self._other_fields_error(f"the memento lacks {field}")
             elif self._renames and self._may_have_old_names(memento):
                 # A newer version may have reused an old name for another field.
                 on_two_names = None if memento.version > self.version else report_two_names

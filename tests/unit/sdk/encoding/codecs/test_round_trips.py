@@ -1,11 +1,12 @@
 """A save stores a value so that it loads equal and behaves the same, or it raises Unsavable."""
 
 import dataclasses
+import itertools
 import os
 import subprocess
 import sys
 import threading
-from collections import deque
+from collections import Counter, defaultdict, deque
 from contextlib import suppress
 from datetime import UTC, date, datetime, timedelta, timezone
 from decimal import Decimal
@@ -19,12 +20,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from lastgood import JsonCodec, StructCodec, Unsavable
+from lastgood import Incompatible, JsonCodec, StructCodec, Unsavable
 from lastgood.encoding.codecs.anything import pack_anything, repack_with_schema, unpack_anything
 from lastgood.encoding.codecs.copies import copy_state
 from lastgood.encoding.codecs.stored_shape import decode_as_saved
 from lastgood.encoding.frame import Kind
-from tests.unit.sdk.encoding.preserving.attempts import as_json, change
+from tests.unit.sdk.encoding.preserving.attempts import as_json, change, schema_of
 
 BERLIN = ZoneInfo("Europe/Berlin")
 REWARD_TIME = datetime(2027, 3, 27, 0, 30, tzinfo=BERLIN)  # the day before daylight saving time begins
@@ -112,7 +113,7 @@ def test_ordinary_value_loads_as_it_was_saved(form: str) -> None:
     check_round_trips(form, ORDINARY_VALUES)
 
 
-@pytest.mark.parametrize("form", FORMS)
+@pytest.mark.parametrize("form", [*FORMS, "dataclass in a list"])
 def test_unusual_value_loads_as_it_was_saved_or_is_refused(form: str) -> None:
     check_round_trips(form, UNUSUAL_VALUES, Unsavable)
 
@@ -140,9 +141,8 @@ def test_state_in_utc_keeps_its_schema_and_encoding() -> None:
 
 @pytest.mark.parametrize("undeclared", [{}, {"pet": "cat"}], ids=["declared", "undeclared"])
 def test_change_keeps_the_zones_of_new_and_untouched_times(undeclared: dict[str, str]) -> None:
-    stored = change(
-        pack_anything(Player(0, datetime(2027, 1, 1, tzinfo=UTC))), None, lambda data: data.update(undeclared)
-    )
+    stored = pack_anything(Player(0, datetime(2027, 1, 1, tzinfo=ZoneInfo("Europe/London"))))
+    stored = change(stored, None, lambda data: data.update(undeclared))
     stored = change(change(stored, Player, pay_reward), Player, earn)
     assert unpack_anything(stored, Player).last_reward.tzinfo is BERLIN
     assert undeclared.items() <= unpack_anything(stored).items()
@@ -157,6 +157,83 @@ def test_state_of_a_codec_keeps_its_schema_and_the_offsets(codec_class: Any, use
     stored = change(change(stored, kind, pay_reward), kind, earn)
     assert (stored.kind, stored.version) == (codec._kind, 2)
     assert codec.unpack(stored).last_reward.isoformat() == REWARD_TIME.isoformat()
+
+
+@pytest.mark.parametrize("first_time", [REWARD_TIME, datetime(2027, 1, 1, tzinfo=UTC)], ids=["zoned", "utc"])
+@pytest.mark.parametrize(
+    "kind, function", [(Player, earn), (Player, pay_reward), (None, lambda data: data.update(last_reward=REWARD_TIME))]
+)
+def test_change_without_the_codec_keeps_the_schema_of_version_1(first_time: datetime, kind: Any, function: Any) -> None:
+    codec = StructCodec(Player, version=1)
+    stored = codec.pack(Player(0, first_time))
+    changed = change(stored, kind, function)
+    assert schema_of(changed) == schema_of(stored)
+    expected = first_time if function is earn else REWARD_TIME
+    assert codec.unpack(changed).last_reward.isoformat() == expected.isoformat()
+
+
+@dataclasses.dataclass
+class Event:
+    details: dict[str, Any]
+
+
+def test_change_never_turns_a_time_within_any_into_text() -> None:
+    def add_time(event: Event) -> None:
+        event.details["at"] = REWARD_TIME
+
+    assert unpack_anything(change(pack_anything(Event({})), Event, add_time), Event).details["at"].tzinfo is BERLIN
+    with pytest.raises(Unsavable, match="UTC"):
+        change(StructCodec(Event, version=2).pack(Event({})), Event, add_time)
+
+
+class PlayerModel(pydantic.BaseModel):
+    gold: int
+    last_reward: datetime
+
+
+@pytest.mark.parametrize("cls", [Player, PlayerModel])
+def test_json_state_changes_its_encoding_only_for_a_named_zone(cls: Any) -> None:
+    stored = change(as_json({"gold": 0, "last_reward": "2027-01-01T00:00:00+01:00", "pet": "cat"}), cls, earn)
+    assert stored.kind is Kind.JSON
+    stored = change(stored, cls, pay_reward)
+    assert unpack_anything(stored, cls).last_reward.tzinfo is BERLIN and unpack_anything(stored)["pet"] == "cat"
+
+
+def test_codec_of_version_1_does_not_load_defaults_from_a_state_with_zones() -> None:
+    def team_of(*fields: Any) -> Any:
+        member = dataclasses.make_dataclass("Player", [("last_reward", datetime), *fields])
+        return dataclasses.make_dataclass("Team", [("members", dict[str, list[member]])])
+
+    team = dataclasses.make_dataclass("Team", [("members", dict[str, list[Player]])])
+    stored = pack_anything(team({"red": [Player(7, REWARD_TIME)]}))
+    with pytest.raises(Incompatible, match=r"their fields differ.*Player\.coins"):
+        StructCodec(team_of(("coins", int, 0)), version=1).unpack(stored)
+    assert StructCodec(team_of(("coins", int, 0)), version=2).unpack(stored).members["red"][0].coins == 0
+    assert StructCodec(team_of(("gold", int, 0)), version=1).unpack(stored).members["red"][0].gold == 7
+
+
+@pytest.mark.parametrize("value", [{1}, Decimal("1.5"), datetime(2027, 1, 1), [Event({"id": UUID(int=1)})]])
+@pytest.mark.parametrize("sibling", [1, Decimal(1)], ids=["msgpack", "plain"])
+def test_object_in_a_dict_refuses_what_any_would_change(value: Any, sibling: Any) -> None:
+    log = dataclasses.make_dataclass("Log", [("events", list[Event | None])])
+    with pytest.raises(Unsavable, match=r"events\[1\]\.details\['a'\].* comes back as"):
+        pack_anything({"log": log([None, Event({"a": value})]), "sibling": sibling})
+
+
+def test_object_in_a_dict_may_have_tuples_and_type_parameters() -> None:
+    @dataclasses.dataclass
+    class Box[T]:
+        item: T
+
+    assert unpack_anything(pack_anything([Box(Decimal(1))]), list[Box[Decimal]]) == [Box(Decimal(1))]
+    assert unpack_anything(pack_anything([Event({"a": (1, 2)})]), list[Event]) == [Event({"a": [1, 2]})]
+
+
+@pytest.mark.parametrize("codec_class", [StructCodec, JsonCodec])
+def test_signaling_nan_is_saved(codec_class: Any) -> None:
+    wallet = dataclasses.make_dataclass("Wallet", [("gold", Decimal), ("note", Any)])
+    codec = codec_class(wallet, version=1)
+    assert codec.unpack(codec.pack(wallet(Decimal("sNaN"), None))).gold.is_snan()
 
 
 def test_time_that_a_node_writes_into_a_typed_state_keeps_its_offset() -> None:
@@ -177,8 +254,30 @@ def test_objects_as_keys_limit_a_zone_to_its_offset() -> None:
     world = dataclasses.make_dataclass("World", [("planted", dict[position, datetime])])
     loaded = unpack_anything(pack_anything(world({position(1): REWARD_TIME})), world)
     assert loaded.planted[position(1)].isoformat() == REWARD_TIME.isoformat()
-    with pytest.raises(Unsavable):
-        pack_anything([world({position(1): REWARD_TIME})])
+    (loaded,) = unpack_anything(pack_anything([world({position(1): REWARD_TIME})]), list[world])
+    assert loaded.planted[position(1)].isoformat() == REWARD_TIME.isoformat()
+
+
+@pytest.mark.parametrize("value_type, value", [(int, 1), (datetime, REWARD_TIME)])
+def test_objects_as_keys_are_refused_among_plain_values_that_msgpack_lacks(value_type: Any, value: Any) -> None:
+    world = dataclasses.make_dataclass("World", [("scores", dict[Team, value_type])])
+    with pytest.raises(Unsavable, match="keys are objects"):
+        pack_anything({"world": world({Team(1): value}), "price": Decimal(1)})
+
+
+@dataclasses.dataclass(frozen=True)
+class Team:
+    number: int
+
+
+@dataclasses.dataclass(frozen=True)
+class Outfit:
+    badges: frozenset[str]
+
+
+@dataclasses.dataclass
+class Shop:
+    prices: dict[Outfit, int]
 
 
 class Guild(pydantic.BaseModel):
@@ -192,6 +291,7 @@ def states_with_sets() -> list[bytes]:
     stored_player = {"gold": 0, "last_reward": "2027-01-01T00:00:00", "badges": sorted(BADGES)}
     mementos = [
         *map(pack_anything, [player, [player], Player(0, REWARD_TIME, set(BADGES)), guild, guild.model_dump()]),
+        *map(pack_anything, [shop := Shop({Outfit(frozenset(BADGES)): 1}), [shop]]),
         *(codec_class(Player, version=1).pack(player) for codec_class in (StructCodec, JsonCodec)),
         change(as_json({"badges": sorted(BADGES), "teams": []}), Guild, lambda state: state.badges.add("a")),
     ]
@@ -243,3 +343,37 @@ def test_copy_of_a_model_shares_only_its_lock() -> None:
     room = Room()
     duplicate = copy_state(room)
     assert duplicate.bag is not room.bag and duplicate._lock is room._lock
+
+
+@pytest.mark.parametrize("factory", [lambda: defaultdict(int), Counter], ids=["defaultdict", "Counter"])
+def test_dict_that_would_lose_its_default_value_is_refused(factory: Any) -> None:
+    scores = pydantic.create_model("Scores", points=(dict[str, int], pydantic.Field(default_factory=factory)))
+    with pytest.raises(Unsavable, match=r"Scores\.points: .* comes back as a dict"):
+        pack_anything(scores())
+    with pytest.raises(Unsavable, match="comes back as a dict"):
+        change(as_json({}), scores, lambda state: state.points.update(ann=1))
+    declared_type = Counter[str] if factory is Counter else defaultdict[str, int]
+    scores = pydantic.create_model("Scores", points=(declared_type, pydantic.Field(default_factory=factory)))
+    for stored in pack_anything(scores()), change(as_json({}), scores, lambda state: state.points.update(ann=1)):
+        assert unpack_anything(stored, scores).points["bob"] == 0
+
+
+class Profile:
+    def __init__(self, **attributes: Any) -> None:
+        vars(self).update(attributes)
+
+
+def test_copy_of_a_default_shares_no_mutable_object() -> None:
+    default = {"guest": Profile(name="guest"), "bag": Profile(lock=threading.Lock(), items=[]), "log": bytearray()}
+    duplicate = copy_state(default)
+    assert duplicate["guest"] is not default["guest"] and duplicate["guest"].name == "guest"
+    assert duplicate["bag"].items is not default["bag"].items and duplicate["bag"].lock is default["bag"].lock
+
+
+def test_default_that_cannot_be_copied_is_refused_unless_a_class_may_exclude_it() -> None:
+    ids = (number for number in itertools.count())
+    for default in ids, {"ids": ids}, [Profile(ids=ids)]:
+        with pytest.raises(TypeError, match="cannot be copied"):
+            copy_state(default)
+    game = dataclasses.make_dataclass("Game", [("bag", list[str]), ("ids", Any)])([], ids)
+    assert copy_state(game).ids is ids and copy_state(game).bag is not game.bag

@@ -1,0 +1,103 @@
+"""Finds the parts of objects that their declared types do not restore, without decoding the objects.
+
+No codec checks an object within a dict or list. Values are processed in *columns*, which are lists of values with the
+same declared type.
+"""
+
+from collections.abc import Iterator
+from functools import lru_cache
+from gc import get_referents
+from itertools import chain, repeat
+from typing import Any
+
+from msgspec import UNSET, inspect
+
+from lastgood.encoding.classes.defaults import COLLECTION_TYPES
+from lastgood.encoding.classes.stable_forms import declared_fields, field_names, in_stable_order, nodes_within
+
+
+@lru_cache(maxsize=256)
+def untyped_fields(cls: Any) -> list[inspect.Field]:
+    """Returns the fields whose types contain `Any`. A type parameter looks the same, but a load can supply its type."""
+    if not field_names(cls) or getattr(cls, "__parameters__", ()):
+        return []
+    fields = declared_fields(cls) or ()
+    return [field for field in fields if inspect.AnyType in map(type, nodes_within(field.type))]
+
+
+def untyped_columns(cls: Any, objects: list[Any]) -> Iterator[list[Any]]:
+    """Yields the values within objects of one class that are declared as `Any`."""
+    for field in untyped_fields(cls):
+        yield from _untyped_parts(field.type, list(map(getattr, objects, repeat(field.name), repeat(None))))
+
+
+def _untyped_parts(node: Any, column: list[Any]) -> Iterator[list[Any]]:
+    if not column:
+        return
+    match node:
+        case inspect.AnyType():
+            yield column
+        case inspect.Metadata():
+            yield from _untyped_parts(node.type, column)
+        case inspect.UnionType():
+            for member in node.types:
+                yield from _untyped_parts(member, column)
+        case inspect.DataclassType() | inspect.StructType():
+            for cls in filter(untyped_fields, set(map(type, column))):
+                yield from untyped_columns(cls, _instances(column, cls))
+        case inspect.DictType():
+            dicts = _instances(column, dict)
+            if isinstance(node.key_type, inspect.StrType) and set(map(type, dicts)) == {dict}:
+                values = get_referents(*dicts)  # omits the keys if they are all strings
+                if len(values) == sum(map(len, dicts)):
+                    yield from _untyped_parts(node.value_type, values)
+                    return
+            yield from _untyped_parts(node.key_type, list(chain.from_iterable(dicts)))
+            yield from _untyped_parts(node.value_type, list(chain.from_iterable(map(dict.values, dicts))))
+        case inspect.TypedDictType():
+            dicts = _instances(column, dict)
+            for field in node.fields:
+                yield from _untyped_parts(field.type, [item[field.name] for item in dicts if field.name in item])
+        case inspect.TupleType() | inspect.NamedTupleType():
+            item_types = getattr(node, "item_types", None) or [field.type for field in getattr(node, "fields", ())]
+            for item_type, *items in zip(item_types, *_instances(column, (tuple, list)), strict=False):
+                yield from _untyped_parts(item_type, items)
+        case inspect.CollectionType():
+            yield from _untyped_parts(node.item_type, list(chain.from_iterable(_instances(column, COLLECTION_TYPES))))
+
+
+def _instances(column: list[Any], classes: Any) -> list[Any]:
+    if all(issubclass(cls, classes) for cls in set(map(type, column))):
+        return column
+    return [value for value in column if isinstance(value, classes)]
+
+
+@lru_cache(maxsize=256)
+def declares_object_keys(cls: Any) -> bool:
+    """Returns whether a class can hold a dict whose keys are objects, which only a typed decoder can read."""
+    nodes = chain.from_iterable(nodes_within(field.type) for field in declared_fields(cls) or ())
+    key_nodes = chain.from_iterable(nodes_within(node.key_type) for node in nodes if isinstance(node, inspect.DictType))
+    return any(isinstance(node, inspect.DataclassType | inspect.StructType) for node in key_nodes)
+
+
+def find_unstored_field(value: Any, data: Any) -> str | None:
+    """Returns a field of a loaded value, as `Class.field`, that has its default because the plain `data` lacks it."""
+    cls: Any = type(value)
+    if names := field_names(cls):
+        if isinstance(data, list):  # an array-like Struct, whose tag comes first
+            items = data[cls.__struct_config__.tag is not None :]
+            data = dict(zip((stored_name for _, stored_name in names), items, strict=False))
+        for name, stored_name in names:
+            if stored_name not in data and getattr(value, name, UNSET) is not UNSET:
+                return f"{cls.__name__}.{name}"
+        pairs = [(getattr(value, name, None), data.get(stored_name)) for name, stored_name in names]
+    elif isinstance(value, dict) and isinstance(data, dict):
+        pairs = list(zip(value.values(), data.values(), strict=False))
+    elif isinstance(value, COLLECTION_TYPES) and isinstance(data, list):
+        pairs = list(zip(in_stable_order(value) if isinstance(value, set | frozenset) else value, data, strict=False))
+    else:
+        return None
+    for child, stored in pairs:
+        if type(stored) in (dict, list) and (field := find_unstored_field(child, stored)):
+            return field
+    return None
