@@ -7,7 +7,7 @@ same declared type.
 from collections.abc import Iterator
 from functools import lru_cache
 from gc import get_referents
-from itertools import chain, repeat
+from itertools import chain, groupby, repeat
 from typing import Any
 
 from msgspec import UNSET, inspect
@@ -19,7 +19,7 @@ from lastgood.encoding.classes.stable_forms import declared_fields, field_names,
 @lru_cache(maxsize=256)
 def untyped_fields(cls: Any) -> list[inspect.Field]:
     """Returns the fields whose types contain `Any`. A type parameter looks the same, but a load can supply its type."""
-    if not field_names(cls) or getattr(cls, "__parameters__", ()):
+    if not field_names(cls) or getattr(cls, "__parameters__", None):
         return []
     fields = declared_fields(cls) or ()
     return [field for field in fields if inspect.AnyType in map(type, nodes_within(field.type))]
@@ -43,15 +43,13 @@ def _untyped_parts(node: Any, column: list[Any]) -> Iterator[list[Any]]:
             for member in node.types:
                 yield from _untyped_parts(member, column)
         case inspect.DataclassType() | inspect.StructType():
-            for cls in filter(untyped_fields, set(map(type, column))):
+            for cls in filter(untyped_fields, _classes_of(column)):
                 yield from untyped_columns(cls, _instances(column, cls))
         case inspect.DictType():
+            if type(node.key_type) is inspect.StrType and _classes_of(column) == {dict}:
+                yield from _untyped_parts(node.value_type, get_referents(*column))  # omits keys that are all strings
+                return
             dicts = _instances(column, dict)
-            if isinstance(node.key_type, inspect.StrType) and set(map(type, dicts)) == {dict}:
-                values = get_referents(*dicts)  # omits the keys if they are all strings
-                if len(values) == sum(map(len, dicts)):
-                    yield from _untyped_parts(node.value_type, values)
-                    return
             yield from _untyped_parts(node.key_type, list(chain.from_iterable(dicts)))
             yield from _untyped_parts(node.value_type, list(chain.from_iterable(map(dict.values, dicts))))
         case inspect.TypedDictType():
@@ -66,8 +64,12 @@ def _untyped_parts(node: Any, column: list[Any]) -> Iterator[list[Any]]:
             yield from _untyped_parts(node.item_type, list(chain.from_iterable(_instances(column, COLLECTION_TYPES))))
 
 
+def _classes_of(column: list[Any]) -> set[Any]:
+    return {cls for cls, _ in groupby(column, type)}  # faster than a set of all types
+
+
 def _instances(column: list[Any], classes: Any) -> list[Any]:
-    if all(issubclass(cls, classes) for cls in set(map(type, column))):
+    if all(issubclass(cls, classes) for cls in _classes_of(column)):
         return column
     return [value for value in column if isinstance(value, classes)]
 
