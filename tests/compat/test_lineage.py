@@ -31,6 +31,8 @@ with lastgood.sync.connect(endpoint) as store:
             with hotswap.ThreadHost(code, room=room) as host:
                 assert host.health.warning is None
                 host.state["gold"] += 1
+        elif role == "tag":
+            room.change(lambda state: state.update(tags={1}))
         else:
             room.change(lambda state: code.module.MIGRATIONS.apply(state).update(gold=state["gold"] + 1))
 """
@@ -75,11 +77,19 @@ def test_each_migration_runs_once_across_releases(lastgood_cluster: testing.Test
         store.change(["typed-1", "typed-2"], apply_to_each, Farm, default=Farm(5, 1), create=True)
         counted = ["hosted", "plain", "typed-1", "typed-2"]
 
-        run_release("host new v3.py", "host new v2.py", *(f"change {name} cents.py" for name in counted))
+        store.change("tagged", cents.apply, Farm, default=Farm(5, 1), create=True)
+
+        def assert_merge_is_refused(names: list[str]) -> None:
+            for name in names:
+                with pytest.raises(lastgood.Incompatible, match="was to_cents"):
+                    store.change(name, merged.apply)
+
+        assert_merge_is_refused([*counted, "tagged"])
+        changes = [f"change {name} cents.py" for name in counted]
+        run_release("host new v3.py", "host new v2.py", "tag tagged cents.py", *changes)
         assert host("new", "v4") == 502
-        for name in counted:
-            with pytest.raises(lastgood.Incompatible, match="was to_cents"):
-                store.change(name, merged.apply)
+        assert store.get("tagged")["tags"] == {1}
+        assert_merge_is_refused(["hosted", "plain"])  # the release does not see the record of a class without a host
 
         run_release(*(f"host {name} cents.py" for name in counted[:2]), *(f"change {name} rank.py" for name in counted))
         assert [host(name, "rank") for name in counted] == [8, 503, 7, 7]

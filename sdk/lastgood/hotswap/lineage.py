@@ -6,9 +6,7 @@ structure that a particular version expects. A *note* is metadata in the header 
 This module owns the format of the note that hosts and back ends save. See "Lineage" in docs/internals/format.md.
 """
 
-import ast
 from collections.abc import Iterable
-from functools import lru_cache
 from hashlib import blake2b
 from typing import Final, NamedTuple
 from zlib import crc32
@@ -16,15 +14,14 @@ from zlib import crc32
 import msgspec
 from msgspec.structs import replace
 
-from lastgood.hotswap.imports import parse_source
+from lastgood.hotswap.migrate_syntax import analyze_migrate
 from lastgood.memento import DamagedMemento, Memento
 
 FORMAT: Final = 1
 VERSIONS_MAX: Final = 16
 NO_POSITION: Final = -1  # precedes every position in `Lineage.versions`
 NAME_CHARS_MAX: Final = 128
-MUTATING_METHODS: Final = {"add", "append", "extend", "insert", "register", "setdefault", "update"}
-"""Methods with which a module fills a table. Its other top-level calls, such as logging, are not part of `migrate`."""
+DIGEST_BYTES: Final = 8
 
 
 class VersionIdentity(NamedTuple):
@@ -43,7 +40,7 @@ class VersionIdentity(NamedTuple):
     migrate_syntax: str
     """The code that `migrate_digest` covers, without `VERSION`. Empty if the sources do not define `migrate`."""
     migration_digest: bytes
-    """A digest of that code and of the methods that it may call."""
+    """A digest of `MigrateSyntax.used`, followed by one of `MigrateSyntax.possibly_used`."""
 
 
 class Lineage(msgspec.Struct, frozen=True, array_like=True):
@@ -74,7 +71,7 @@ class Lineage(msgspec.Struct, frozen=True, array_like=True):
     has_mixed_shape: bool = False
     """Whether an older version may have undone a part of `shape`."""
     had_migration_count: bool = False
-    """Whether a host or a back end has saved the state with the field `migrations_applied`."""
+    """Whether a host has saved the state with the field `migrations_applied`."""
     doubt: str = ""
     """Why `shape` may be wrong. The next `migrate` is refused unless it mentions `last_run`."""
     payload_crc: int | None = None
@@ -82,12 +79,13 @@ class Lineage(msgspec.Struct, frozen=True, array_like=True):
     last_migration: bytes = b""
     """The `VersionIdentity.migration_digest` of the last version that ran `migrate` on the state, or created it."""
     last_step: tuple[int, str] | None = None
-    """The number and name of the last migration step. It is valid only if `migrations_applied` has that number."""
+    """The number and name ("" if none) of the last migration step. Valid only if `migrations_applied` is the number."""
 
     @property
     def predates_steps(self) -> bool:
-        """Whether a host has saved the state, and none has counted its migration steps yet."""
-        return not self.had_migration_count and any(name_digest for name_digest, _ in self.versions)
+        """Whether a host has saved the state, and no migration step has been counted yet."""
+        has_steps = self.had_migration_count or self.last_step is not None
+        return not has_steps and any(name_digest for name_digest, _ in self.versions)
 
     @property
     def is_downgraded(self) -> bool:
@@ -143,7 +141,7 @@ class Lineage(msgspec.Struct, frozen=True, array_like=True):
         if not identity.migrate_syntax:
             return False
         if self.last_migration:
-            return self.last_migration == identity.migration_digest
+            return self.last_migration[:DIGEST_BYTES] == identity.migration_digest[:DIGEST_BYTES]
         # Release 0.13.0 stores only a digest that includes the `VERSION`, which is usually the version's name.
         position = self.migrated_position
         if position is None or not 0 <= position < len(self.versions):
@@ -171,7 +169,8 @@ def identify_version(
     name.
     """
     texts = tuple(texts)
-    syntax, strings, migration_digest = _analyze_migrate(texts)
+    syntax, strings, used_syntax, possibly_used_syntax = analyze_migrate(texts)
+    migration_digest = digest(used_syntax) + digest(possibly_used_syntax)
     name = version if caller_version or declared_version is not None else ""
     sources = blake2b(b"\0".join(texts), digest_size=8).digest()
     migrate_digest = digest(repr(declared_version) + syntax)
@@ -179,131 +178,5 @@ def identify_version(
     return VersionIdentity(name, bool(caller_version), migrate_digest, strings, sources, known_syntax, migration_digest)
 
 
-@lru_cache(maxsize=16)  # many rooms load the same files
-def _analyze_migrate(texts: tuple[bytes, ...]) -> tuple[str, frozenset[str], bytes]:
-    """Returns the syntax and the string literals of `migrate`, and `VersionIdentity.migration_digest`."""
-    definitions = _index_definitions(texts)
-    methods: dict[str, list[str]] = {}
-    for name, statements in definitions.items():
-        if "." in name and isinstance(statements[0], ast.FunctionDef):
-            methods.setdefault(name.partition(".")[2], []).append(name)
-    syntax_with_methods, _ = _trace_migrate(definitions, methods)
-    return *_trace_migrate(definitions, methods={}), digest(syntax_with_methods)
-
-
-def _trace_migrate(definitions: dict[str, list[ast.stmt]], methods: dict[str, list[str]]) -> tuple[str, frozenset[str]]:
-    """Returns the normalized syntax and the string literals of `migrate` and of everything that it uses.
-
-    `methods` maps the name of an attribute to the definitions that it may denote, whatever its object is. Comments,
-    docstrings, annotations, layout and the version of Python do not affect the result.
-    """
-    pending_names = ["migrate"]
-    visited_names = set[str]()
-    syntax = set[str]()
-    strings = set[str]()
-    while pending_names:
-        if (name := pending_names.pop()) in visited_names:
-            continue
-        visited_names.add(name)
-        for statement in definitions.get(name, ()):
-            if isinstance(statement, ast.Import | ast.ImportFrom):
-                pending_names += [alias.name for alias in statement.names if alias.asname == name]
-                continue
-            nodes = list(ast.walk(_AnnotationStripper().visit(statement)))
-            syntax.add(repr([(type(node).__name__, _scalar_fields(node)) for node in nodes]))
-            strings |= {node.value for node in nodes if isinstance(node, ast.Constant) and isinstance(node.value, str)}
-            pending_names += _names_used_by(statement, nodes, definitions)
-            attributes = (node.attr for node in nodes if isinstance(node, ast.Attribute))
-            pending_names += (method for attribute in attributes for method in methods.get(attribute, ()))
-    return repr(sorted(syntax)), frozenset(strings)
-
-
-def _index_definitions(texts: tuple[bytes, ...]) -> dict[str, list[ast.stmt]]:
-    """Maps each top-level name to the statements that define or modify it."""
-    definitions: dict[str, list[ast.stmt]] = {}
-    for text in texts:
-        for statement in parse_source(text).body:
-            if isinstance(statement, ast.ClassDef):
-                # Changes to a class are the codec's concern. Only members used by name count, as in `Game.from_old`.
-                for member in statement.body:
-                    for name in _names_defined_by(member):
-                        definitions.setdefault(f"{statement.name}.{name}", []).append(member)
-            else:
-                for name in _names_defined_by(statement):
-                    definitions.setdefault(name, []).append(statement)
-    return definitions
-
-
-class _AnnotationStripper(ast.NodeTransformer):
-    """Removes docstrings and annotations."""
-
-    def visit_AnnAssign(self, node: ast.AnnAssign) -> ast.AST:
-        return ast.Pass() if node.value is None else ast.Assign([node.target], node.value)
-
-    def visit_arg(self, node: ast.arg) -> ast.AST:
-        return ast.arg(node.arg)
-
-    def visit_FunctionDef(self, node: ast.FunctionDef) -> ast.AST:
-        node.returns = None
-        node.body = [
-            statement
-            for statement in node.body
-            if not (isinstance(statement, ast.Expr) and isinstance(statement.value, ast.Constant))
-        ]
-        return self.generic_visit(node)
-
-
-def _names_used_by(statement: ast.stmt, nodes: list[ast.AST], definitions: dict[str, list[ast.stmt]]) -> set[str]:
-    """Returns the names that a statement takes from its module, or from other modules and classes."""
-    used_names = set(_names_in(nodes[0]))
-    if isinstance(statement, ast.FunctionDef):
-        local_names = {node.arg for node in nodes if isinstance(node, ast.arg)}
-        local_names |= {node.id for node in nodes if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store)}
-        used_names = (used_names - local_names) | set(_names_in(statement.args))
-    imported_names = {
-        name for node in nodes if isinstance(node, ast.Import | ast.ImportFrom) for name in _names_defined_by(node)
-    }
-    for node in nodes:
-        if isinstance(node, ast.Attribute):
-            owners = _names_in(node.value)
-            used_names |= {f"{owner}.{node.attr}" for owner in owners}
-            if imported_names.intersection(owners) or _is_module(node.value, definitions):
-                used_names.add(node.attr)
-    return used_names
-
-
-def _names_defined_by(statement: ast.stmt) -> list[str]:
-    """Returns the names that a statement may define or modify."""
-    if isinstance(statement, ast.Import | ast.ImportFrom):
-        return [alias.asname or alias.name.partition(".")[0] for alias in statement.names]
-    if isinstance(statement, ast.FunctionDef):
-        return [statement.name, *_names_in(*statement.decorator_list)]
-    if isinstance(statement, ast.Assign):
-        return _names_in(*statement.targets)
-    if isinstance(statement, ast.AnnAssign | ast.AugAssign):
-        return _names_in(statement.target)
-    if isinstance(statement, ast.Expr):
-        callee = getattr(statement.value, "func", None)
-        return _names_in(callee) if isinstance(callee, ast.Attribute) and callee.attr in MUTATING_METHODS else []
-    children = [] if isinstance(statement, ast.ClassDef) else ast.iter_child_nodes(statement)
-    return [name for child in children if isinstance(child, ast.stmt) for name in _names_defined_by(child)]
-
-
-def _is_module(node: ast.expr, definitions: dict[str, list[ast.stmt]]) -> bool:
-    return any(
-        isinstance(statement, ast.Import | ast.ImportFrom)
-        for name in _names_in(node)
-        for statement in definitions.get(name, ())
-    )
-
-
-def _names_in(*nodes: ast.AST) -> list[str]:
-    return [descendant.id for node in nodes for descendant in ast.walk(node) if isinstance(descendant, ast.Name)]
-
-
-def _scalar_fields(node: ast.AST) -> list[object]:
-    return [value for _, value in ast.iter_fields(node) if value is not None and not isinstance(value, ast.AST | list)]
-
-
 def digest(text: str) -> bytes:
-    return blake2b(text.encode(errors="replace"), digest_size=8).digest()
+    return blake2b(text.encode(errors="replace"), digest_size=DIGEST_BYTES).digest()

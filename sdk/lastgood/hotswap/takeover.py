@@ -69,9 +69,13 @@ class Attempt(NamedTuple):
     """Replaces `lineage` if the codec drops fields or `migrate` changes the state."""
     doubt: str = ""
     """Why the recorded shape of the state may be wrong, if this takeover is to warn about it."""
+    skip_notice: str = ""
+    """Is set if `migrate` is skipped as unchanged, which the sources cannot prove."""
 
     @property
     def warning(self) -> str | None:
+        if self.skip_notice:
+            return self.skip_notice
         origin = self.origin
         if origin is None or origin.certain:
             action = "was skipped" if origin is None else f"ran with from_version {origin.from_version!r}"
@@ -91,14 +95,16 @@ class Attempt(NamedTuple):
 def plan_takeover(saved: Lineage, incoming: IncomingVersion) -> list[Attempt]:
     """Returns the ways to take over a state. Each is tried only if the version rejects the result of the previous.
 
-    Raises Incompatible if an earlier version left a doubt that the incoming `migrate` does not address.
+    Raises Incompatible if an earlier version left a doubt that the incoming `migrate` does not address, or if it is
+    unknown whether `migrate` has changed.
     """
     saved = _fill_missing_fields(saved)
     position = saved.position_of(incoming.identity)
     if position is None and _would_repeat_migration(saved, incoming):
-        lineage = _record_matching_version(saved, incoming._replace(has_migrate=False), position)
-        lineage = _with_last_migration(lineage, incoming)
-        return [Attempt(None, lineage, lineage)]
+        return [_skip_unchanged_migrate(saved, incoming)]
+    is_same_build = saved.sources == incoming.identity.sources
+    if is_same_build and not saved.last_migration and saved.was_last_migrated_like(incoming.identity):
+        saved = _with_last_migration(saved, incoming)  # release 0.13.0 did not record it
     if saved.doubt and incoming.has_migrate and saved.last_run not in incoming.identity.strings:
         if incoming.may_migrate and position != saved.last_run_position:
             raise Incompatible(
@@ -128,13 +134,32 @@ def _would_repeat_migration(saved: Lineage, incoming: IncomingVersion) -> bool:
     return is_shape_known and is_unconditional and saved.was_last_migrated_like(incoming.identity)
 
 
+def _skip_unchanged_migrate(saved: Lineage, incoming: IncomingVersion) -> Attempt:
+    """Raises Incompatible if only code that `migrate` may or may not use has changed."""
+    advice = f"make migrate check from_version, which is {saved.shape or saved.last_run!r} for this state"
+    lineage = _record_matching_version(saved, incoming._replace(has_migrate=False), position=None)
+    if not incoming.may_migrate:
+        return Attempt(None, lineage, lineage)
+    if saved.last_migration not in (b"", incoming.identity.migration_digest):
+        raise Incompatible(
+            f"{incoming.version} could repeat or miss a migration: its migrate has already run, but a method or a "
+            f"class of the state that it may use has changed; {advice}, or remove migrate if no state needs it"
+        )
+    lineage = _with_last_migration(lineage, incoming)
+    notice = (
+        f"{incoming.version} skipped migrate, because the state has already been through the same code; "
+        f"if it must run again, for example for a changed data file, {advice}"
+    )
+    return Attempt(None, lineage, lineage, skip_notice=notice)
+
+
 def _with_last_migration(lineage: Lineage, incoming: IncomingVersion) -> Lineage:
     return replace(lineage, last_migration=incoming.identity.migration_digest) if incoming.has_migrate else lineage
 
 
 def _with_doubt_reported(attempt: Attempt) -> Attempt:
     """Reports the doubt. It stays in the lineage while older code has the state, because newer code will follow."""
-    origin, lineage, if_altered, _ = attempt
+    origin, lineage, if_altered, *_ = attempt
     remaining_doubt = lineage.doubt if lineage.is_downgraded else ""
     return Attempt(
         origin, replace(lineage, doubt=remaining_doubt), replace(if_altered, doubt=remaining_doubt), lineage.doubt

@@ -5,6 +5,7 @@ until a sweep finds that nothing else references them. The table needs no lock, 
 """
 
 from collections import defaultdict
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from decimal import Decimal
@@ -30,6 +31,10 @@ SEARCHES_MAX: Final = 3  # limits the pause that a load causes
 SEARCH_REFERENCES_MIN: Final = 1 << 15  # a state may have grown since its load
 OTHER_SPACES_MAX: Final = 1024  # for an object that is saved to many spaces, such as a template
 _SCALAR_TYPES: Final = frozenset({type(None), bool, int, float, complex, Decimal, str, bytes})
+_NO_BASE: Final = Base(("", ""))  # for an object that has neither been loaded nor saved
+
+type AmendNote = Callable[[bytes, bytes], bytes]
+"""Receives the stored note and the one that a save would keep, and returns the note to save. It may refuse the save."""
 
 
 def has_identity(value: object) -> bool:
@@ -44,12 +49,13 @@ class _Entry:
     base: Base
     size_bytes: int
     other_bases: dict[SpaceKey, Base] | None = None  # for the further spaces to which the object was saved
+    amend_note: AmendNote | None = None
 
     def is_unused(self) -> bool:
         return getrefcount(self.holder) <= _UNUSED_REFERENCE_COUNT and type(self.holder) is not ref
 
 
-_UNUSED_REFERENCE_COUNT: Final = getrefcount((_unused_entry := _Entry([], Base(("", "")), 0)).holder)
+_UNUSED_REFERENCE_COUNT: Final = getrefcount((_unused_entry := _Entry([], _NO_BASE, 0)).holder)
 
 
 class _KnownStates:
@@ -73,7 +79,7 @@ class _KnownStates:
         earlier = self.entries.get(key)
         # The members that an `Unseen` references may lead back to the object, so a weak reference would never die.
         is_weak = type(value).__weakrefoffset__ and base.unseen is None
-        if earlier is not None and earlier.base.space != base.space:
+        if earlier is not None and earlier.base.space != base.space and earlier.base is not _NO_BASE:
             others = earlier.other_bases = earlier.other_bases or {}
             others[base.space] = base
             if len(others) > OTHER_SPACES_MAX:
@@ -88,7 +94,19 @@ class _KnownStates:
             self._search_credits[size_class] += SEARCHES_PER_LOAD
             if self._search_credits[size_class] >= 1 and self._held_keys[size_class]:
                 self._release_unused_cycles(size_class)
-        self.entries[key] = _Entry(holder, base, size_bytes, earlier.other_bases if earlier else None)
+        entry = self.entries[key] = _Entry(holder, base, size_bytes)
+        if earlier is not None:
+            entry.other_bases, entry.amend_note = earlier.other_bases, earlier.amend_note
+
+    def set_amend_note(self, value: object, amend_note: AmendNote) -> None:
+        """Makes every save or put of this object amend the note."""
+        if id(value) not in self.entries:
+            self.add(value, _NO_BASE, 0)
+        self.entries[id(value)].amend_note = amend_note
+
+    def amend_note_of(self, value: object) -> AmendNote | None:
+        entry = self.entries.get(id(value))
+        return None if entry is None else entry.amend_note
 
     def find(self, value: object, space: SpaceKey) -> Base | None:
         entry = self.entries.get(id(value))

@@ -8,7 +8,7 @@ in a state of up to 256 KiB, and a sequence of pages (paging.py) in a larger one
 Spare capacity is useless if a state fits into one page, or if most of it changes with each save. Such a state is
 *compact*: its payload is a single run that follows the header.
 
-A hot-update host can attach a *note* to a state. It is stored directly after the header.
+A hot-update host or a migration can attach a *note* to a state. It is stored directly after the header.
 
 >>> first, _ = place(scores.pack({"ann": 3}), 4096)
 >>> second, writes = place(scores.pack({"ann": 4}), 4096, first)
@@ -40,6 +40,7 @@ from lastgood.encoding.layout.paging import Piece, piece_writes, reassign_pages
 STATE_HEADER: Final = Struct(">4sBBHIIQI")
 NOTE: Final = Struct(">IH")  # crc note_bytes
 NO_HOST: Final = "(no host)"  # follows the format at the start of a note that only back ends have written
+_HIDDEN_NOTE_MASK: Final = 0xFFFF_FFFF  # inverts the checksum of a note; see `_encode_header`
 MAGIC: Final = b"LGST"
 FORMAT: Final = 1
 RUN: Final = Struct(">II")  # page bytes
@@ -222,6 +223,8 @@ def decode_layout(content: bytes, crc_of: Crc32 = crc32) -> StateLayout:
     parts = [view[page * page_size : page * page_size + length] for page, length in runs]
     memento = Memento._from_parts(_memento_header_in(header, len(runs)), memoryview(b"".join(parts)), crc_of)
     note = note_in(content)
+    if not note and memento.fingerprint != NO_SCHEMA:
+        note = note_in(content, _HIDDEN_NOTE_MASK)
     cell_bytes = cells.cell_bytes_of(runs) if page_size == 1 else 0
     return StateLayout(
         memento, page_size, first_page, runs, bytes(content[: len(header) + _stored_note_bytes(note)]), note, cell_bytes
@@ -291,7 +294,7 @@ def _memento_header_in(header: bytes, run_count: int) -> bytes:
     return header[STATE_HEADER.size : len(header) - run_count * RUN_BYTES]
 
 
-def read_note(read: Callable[[int, int], bytes], size: int) -> bytes:
+def read_note(read: Callable[[int, int], bytes], size: int, crc_mask: int = 0) -> bytes:
     """Returns the note of any content, or empty bytes. `read(start, stop)` returns a non-empty range of the content.
 
     Nodes call this when they apply the log, so a different result for any content requires a new feature level."""
@@ -303,12 +306,12 @@ def read_note(read: Callable[[int, int], bytes], size: int) -> bytes:
         return b""
     crc, length = NOTE.unpack(read(start - NOTE.size, start))
     note = read(start, start + length) if 0 < length <= size - start else b""
-    return note if crc32(note, header_crc) == crc else b""
+    return note if crc32(note, header_crc) ^ crc_mask == crc else b""
 
 
-def note_in(content: bytes) -> bytes:
+def note_in(content: bytes, crc_mask: int = 0) -> bytes:
     """Returns the note after the header. Leftover bytes there, such as the note of an earlier state, are ignored."""
-    return read_note(lambda start, stop: bytes(content[start:stop]), len(content))
+    return read_note(lambda start, stop: bytes(content[start:stop]), len(content), crc_mask)
 
 
 def _stored_note_bytes(note: bytes) -> int:
@@ -442,5 +445,9 @@ def _encode_header(
         MAGIC, FORMAT, page_size.bit_length() - 1, len(memento_header), len(runs), first_page, len(memento.payload), 0
     )[:_CRC_OFFSET]
     crc = crc32(run_table, crc32(memento_header, crc32(fixed_fields)))
-    encoded_note = NOTE.pack(crc32(note, crc), len(note)) + note if note else b""
+    encoded_note = b""
+    if note:
+        # Release 0.13.0 takes any note that it can read for a host's, and then refuses to change the state's schema.
+        is_hidden = memento.fingerprint != NO_SCHEMA and not is_host_note(note)
+        encoded_note = NOTE.pack(crc32(note, crc) ^ (_HIDDEN_NOTE_MASK if is_hidden else 0), len(note)) + note
     return b"".join((fixed_fields, crc.to_bytes(4, "big"), memento_header, run_table, encoded_note))

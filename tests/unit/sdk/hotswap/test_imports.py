@@ -204,6 +204,9 @@ def test_a_module_that_a_later_deployment_adds_is_not_imported(folder: Path) -> 
         ("lazy from weaponry import HIT", "HIT"),
         ("lazy import little_game.hits\nlazy import little_game.arms", "little_game.hits.HIT"),
         ("lazy import little_game.hits as hits", "hits.HIT"),
+        ("lazy import os, little_game.hits as hits, little_game.arms", "hits.HIT"),
+        ("__lazy_modules__ = ['little_game.hits']\nimport little_game.hits as hits", "hits.HIT"),
+        ("lazy import little_game.arms\nlazy import little_game.hits", "little_game.arms.HIT"),
         ("lazy from little_game import hits", "hits.HIT"),
         ("lazy from little_game.arms import HIT", "HIT"),
     ],
@@ -235,6 +238,28 @@ def test_lazy_imports_may_be_circular_or_missing(folder: Path) -> None:
         write(folder, fighting=f"from weaponry import hit\nBASE = {number}", little_game__ticks=f"tick = {number}")
         code = hotswap.load(folder / "little_game")
         assert (code.module.hit(), code.get("tick")) == (number, number)
+        code.unload()
+
+
+@needs_lazy_imports
+@pytest.mark.parametrize(
+    ("imports", "base"),
+    [
+        ("lazy import little_game.hits", "little_game.hits.BASE"),
+        ("lazy import little_game.hits as hits", "hits.BASE"),
+        ("__lazy_modules__ = ['little_game.hits']\nimport little_game.hits", "little_game.hits.BASE"),
+        ("__lazy_modules__ = ['little_game.hits']\nimport little_game.hits as hits", "hits.BASE"),
+        ("__lazy_modules__ = ['little_game.hits']\nfrom .hits import BASE", "BASE"),
+    ],
+)
+def test_import_stays_lazy_in_a_later_version(folder: Path, imports: str, base: str) -> None:
+    arms = f"lazy import little_game.debug as debug\n{imports}\nclass Sword: pass\ndef hit(): return {base}"
+    write(folder, rules="from little_game.arms import hit", little_game__INIT="", little_game__arms=arms)
+    write(folder, little_game__debug="import absent")
+    for number in range(3):
+        write(folder, little_game__hits=f"from little_game.arms import Sword\nBASE = {number}")
+        code = hotswap.load(folder / "rules.py")
+        assert code.module.hit() == number
         code.unload()
 
 

@@ -235,8 +235,10 @@ async def test_doubt_in_an_idle_room(game: Game, older: str, is_edited: bool, do
             await game.start(version(following, MIGRATE))
         assert await game.room.read() == before
     async with game.host(version(following, mentioning(older) if doubt else MIGRATE)) as host:
-        assert doubt in host.health.warning if doubt else host.health.warning is None
-        assert not (await game.swap(host, version("v4", MIGRATE))).warnings
+        expected = doubt or ("v3 skipped migrate" if following == "v3" else None)
+        assert expected in host.health.warning if expected else host.health.warning is None
+        warnings = (await game.swap(host, version("v4", MIGRATE))).warnings
+        assert [warning.partition(",")[0] for warning in warnings] == ([] if doubt else ["v4 skipped migrate"])
 
 
 async def test_doubt_after_an_edit_under_a_running_host(game: Game) -> None:

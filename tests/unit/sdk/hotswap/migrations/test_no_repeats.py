@@ -59,6 +59,48 @@ async def test_back_end_refuses_another_step_in_the_place_of_the_last(
     assert await room.load() == {"gold": 501, "rank": 0, FIELD: 2}
 
 
+@pytest.mark.parametrize("is_typed", [False, True])
+@pytest.mark.parametrize("writer", ["store.put", "space.put", "save", "load, apply, save"])
+async def test_saves_outside_change_record_and_check_the_last_step(
+    room: lastgood.Space, writer: str, is_typed: bool
+) -> None:
+    migrations, merged = Migrations([to_cents]), Migrations([add_rank, to_cents])
+    state = Farm(500, 1) if is_typed else {"gold": 500}
+    if writer == "store.put":
+        await room.store.put(room.name, migrations.new(state), if_absent=True)
+    elif writer == "space.put":
+        await room.put(migrations.new(state))
+    elif writer == "save":
+        await room.save(migrations.new(state))
+    else:
+        await room.put(state if is_typed else {"gold": 5, FIELD: 0})
+        await room.save(migrations.apply(await room.load(Farm) if is_typed else await room.load()))
+    with pytest.raises(lastgood.Incompatible, match="was to_cents"):
+        await room.change(merged.apply)
+    with pytest.raises(lastgood.Incompatible, match="was to_cents"):
+        await room.save(merged.apply(merged.apply(await room.load())))
+    await room.save(Migrations([to_cents, add_rank]).apply(await room.load()))
+    assert await room.load() == {"gold": 500, "rank": 0, FIELD: 2}
+
+
+async def test_new_state_replaces_the_record_of_another_list(room: lastgood.Space) -> None:
+    await room.put(Migrations([add_rank]).new({"gold": 5}))
+    migrations = Migrations([to_cents])
+    await room.put(migrations.apply(migrations.new({"gold": 500})))
+    assert await room.change(migrations.apply) == {"gold": 500, FIELD: 1}
+
+
+async def test_advice_leads_to_a_list_for_the_states_of_both_builds(game: Game) -> None:
+    older_room = await game.room.store.space("older", create=True)
+    await older_room.change(Migrations([to_cents]).apply, default={"gold": 5, FIELD: 0})
+    await game.start(PLAIN + STEPS % "add_rank, to_cents")
+    with pytest.raises(lastgood.Incompatible, match=r"wrap step 2 .* lambda state: add_rank\(state\)"):
+        await game.start(PLAIN + STEPS % "to_cents, add_rank")
+    assert (await game.start(PLAIN + STEPS % "to_cents, lambda state: add_rank(state)"))["gold"] == 17
+    corrected = Migrations([to_cents, lambda state: add_rank(state)])
+    assert await older_room.change(corrected.apply) == {"gold": 500, "rank": 0, FIELD: 2}
+
+
 async def test_record_of_a_back_end_does_not_fix_the_schema(room: lastgood.Space) -> None:
     def to_decimal(state: dict[str, Any]) -> dict[str, Any]:
         return state | {"gold": Decimal(state["gold"])}
@@ -124,8 +166,14 @@ async def test_back_end_migrates_a_state_from_before_the_steps_once(game: Game, 
     await game.start(PLAIN)
     assert await game.room.change(Migrations([step]).apply) == {"gold": 1700, FIELD: 1}
     await game.room.put({"gold": 1700})
-    with pytest.raises(lastgood.Incompatible, match="dropped"):
+    with pytest.raises(lastgood.Incompatible, match="has no field"):
         await game.room.change(Migrations([step]).apply)
+
+
+async def test_strict_false_migrates_a_state_that_a_put_has_reset(room: lastgood.Space) -> None:
+    for _ in range(2):
+        await room.put({"gold": 5})
+        assert await room.change(Migrations([to_cents], strict=False).apply) == {"gold": 500, FIELD: 1}
 
 
 # ---------------------------------------------------------------- a `migrate` that stays in the file
@@ -135,7 +183,7 @@ async def run_versions(game: Game, sources: list[str], *, at_swap: bool) -> Any:
     """Returns the gold after all versions have run."""
     async with game.host(sources[0]) as host:
         for source in sources[1:] * at_swap:
-            assert not (await game.swap(host, source)).warnings
+            assert all("skipped migrate" in warning for warning in (await game.swap(host, source)).warnings)
     for source in sources[1:] * (not at_swap):
         await game.start(source)
     return (await game.room.load())["gold"]
@@ -178,3 +226,73 @@ async def test_migrate_counts_only_if_it_has_run(game: Game, second_version: int
     await game.start(f"VERSION = 1\n{PLAIN}")
     await game.start(f"VERSION = {second_version}\n{PLAIN}{CENTS}")
     assert await game.start(f"VERSION = 3\n{PLAIN}{CENTS}") == {"gold": 1700}
+
+
+def versions_of(template: str, second: str, third: str) -> list[str]:
+    """Returns a version without `migrate`, and two that differ where the template has `@@`."""
+    sources = ["", template.replace("@@", second), template.replace("@@", third)]
+    return [f"VERSION = {number}\n{PLAIN}{source}\n" for number, source in enumerate(sources, 1)]
+
+
+ADD_PRICES = "\ndef migrate(old, _): return {'gold': old['gold'] + sum(%s)}"
+CHANGED_USES = {
+    "dataclass": "@dataclass\nclass Prices:\n a: int = @@" + ADD_PRICES % "vars(Prices()).values()",
+    "enum": "class Price(enum.IntEnum):\n a = @@" + ADD_PRICES % "Price",
+    "base": "class A:\n def __init__(self): self.a = @@\nclass B(A): pass" + ADD_PRICES % "vars(B()).values()",
+    "decorator": "ALL = []\ndef price(f): ALL.append(f)\n@price\ndef a(): return @@" + ADD_PRICES % "f() for f in ALL",
+    "class decorator": "ALL = []\ndef price(c): ALL.append(c.a)\n@price\nclass A: a = @@" + ADD_PRICES % "ALL",
+    "call": "ALL = {}\ndef put(n): ALL[n] = 0\ndef declare(n): put(n)\nfor n in [@@]: declare(n)" + ADD_PRICES % "ALL",
+    "argument": "ALL = []\ndef declare(table, n): table.append(n)\ndeclare(ALL, @@)" + ADD_PRICES % "ALL",
+    "method": "class T(list):\n def put(self, n): self.append(n)\nALL = T()\nALL.put(@@)" + ADD_PRICES % "ALL",
+}
+UNRELATED_CHANGES = {
+    "update": "class Monster:\n def update(self): return @@\n"
+    "def migrate(old, _): old.update(gold=old['gold'] * 100); return old",
+    "get": "class Shop:\n def get(self): return @@\ndef migrate(old, _): return {'gold': old.get('gold') * 100}",
+    "other method": "class A:\n def move(self): return @@\n" + CENTS.replace("100}", "100 * bool(A())}"),
+    "field name": "def rate(): return @@\nclass A: rate = 100\n" + CENTS.replace("100}", "A().rate}"),
+    "reader": "R = [100]\ndef scaled(n): return R[0] * n\nX = scaled(@@)\n" + CENTS.replace("100}", "R[0]}"),
+    "decorator": "import functools\n@functools.cache\ndef a(): return @@\n@functools.cache\ndef rate(): return 100\n"
+    + CENTS.replace("100}", "rate()}"),
+}
+
+
+@pytest.mark.parametrize("at_swap", [False, True])
+@pytest.mark.parametrize("name", CHANGED_USES)
+async def test_migrate_runs_again_if_code_that_it_uses_has_changed(game: Game, at_swap: bool, name: str) -> None:
+    assert await run_versions(game, versions_of(CHANGED_USES[name], "100", "2000"), at_swap=at_swap) == 2117
+
+
+@pytest.mark.parametrize("at_swap", [False, True])
+@pytest.mark.parametrize("name", UNRELATED_CHANGES)
+async def test_unrelated_change_does_not_repeat_migrate(game: Game, at_swap: bool, name: str) -> None:
+    assert await run_versions(game, versions_of(UNRELATED_CHANGES[name], "1", "2"), at_swap=at_swap) == 1700
+
+
+async def test_skip_is_reported_with_a_way_to_run_migrate(game: Game, caplog: pytest.LogCaptureFixture) -> None:
+    await run_versions(game, versions_of(CENTS, "", ""), at_swap=False)
+    assert "v3 skipped migrate" in caplog.text
+    async with game.host(f"VERSION = 3\n{PLAIN}{CENTS}") as host:
+        [warning] = (await game.swap(host, f"VERSION = 4\n{PLAIN}{CENTS}")).warnings
+        assert "check from_version, which is 'v3'" in warning
+        await game.swap(host, "VERSION = 5\ndef migrate(old, version): return {'gold': 1} if version == 'v4' else old")
+        assert host.state == {"gold": 1}
+
+
+@pytest.mark.parametrize(
+    "fields", ["gold: int = @@", "gold: int = 17; def bit_length(self): return @@"], ids=["default", "method"]
+)
+async def test_change_that_migrate_may_or_may_not_use_is_refused(game: Game, fields: str) -> None:
+    def rules(version: int, number: str, body: str) -> str:
+        migrate = f"def migrate(old, from_version): return {body}" if body else ""
+        return f"VERSION = {version}\n" + typed(fields.replace("@@", number), 1, migrate)
+
+    to_cents = "Game(old.gold * 100) if old.gold.bit_length() else old"
+    await game.start(rules(1, "17", ""))
+    await game.start(rules(2, "17", to_cents))
+    with pytest.raises(lastgood.Incompatible, match="check from_version, which is 'v2'"):
+        await game.start(rules(3, "18", to_cents))
+    async with game.host(rules(2, "17", to_cents)) as host:
+        assert "could repeat or miss" in (await game.swap(host, rules(3, "18", to_cents), live=False)).error
+        await game.swap(host, rules(3, "18", "Game(old.gold * (100 if from_version == 'v1' else 1))"))
+        assert host.state.gold == 1700
