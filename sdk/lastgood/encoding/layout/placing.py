@@ -448,6 +448,7 @@ def _encode_header(
     encoded_note = b""
     if note:
         # Release 0.13.0 takes any note that it can read for a host's, and then refuses to change the state's schema.
-        is_hidden = memento.fingerprint != NO_SCHEMA and not is_host_note(note)
+        # In cells, it must see the note, because it assumes that zeros follow what it sees when the header grows.
+        is_hidden = memento.fingerprint != NO_SCHEMA and page_size != 1 and not is_host_note(note)
         encoded_note = NOTE.pack(crc32(note, crc) ^ (_HIDDEN_NOTE_MASK if is_hidden else 0), len(note)) + note
     return b"".join((fixed_fields, crc.to_bytes(4, "big"), memento_header, run_table, encoded_note))

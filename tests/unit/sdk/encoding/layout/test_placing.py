@@ -215,3 +215,14 @@ def test_accidental_matches_in_repetitive_items_do_not_hide_the_shift() -> None:
     image, items = Image(), [b"order %04d" % number + b"x" * 4_300 for number in range(250)]
     image.save(b"".join(items[:100]))
     assert max(image.save(b"".join(items[first : first + 100])) for first in range(1, 150)) <= 12
+
+
+@pytest.mark.parametrize(("line_count", "is_visible"), [(1, False), (200, True)], ids=["compact", "cells"])
+def test_note_of_a_back_end_is_never_hidden_in_cells(line_count, is_visible):
+    """Release 0.13.0 would not overwrite all of its bytes when the header grows, and so corrupt the state."""
+    memento = lastgood.StructCodec(list[str], name="lines", version=1).pack(["x" * 40] * line_count)
+    note = placing.NO_HOST.encode()
+    layout, [(_, content)] = placing.lay_out_state(memento, 4096, None, note)
+    assert bool(layout.cell_bytes) == is_visible
+    assert placing.note_in(content) == (note if is_visible else b"")
+    assert placing.decode_layout(content).note == note
