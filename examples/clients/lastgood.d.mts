@@ -157,6 +157,13 @@ export class UpdateRolledBack extends Error {}
 /** The write may or may not have been applied. Retry a `save` with the same state, or load the room and continue with the loaded state. */
 export class UnknownOutcome extends Error {}
 
+/** A listing has omitted states that it could not read. It is thrown after the last row. */
+export class Incomplete extends Error {
+  constructor(unreadable: Map<string, string>);
+  /** The reason for each omitted room. */
+  unreadable: Map<string, string>;
+}
+
 /** A decimal with more digits than a `number` can hold. Saving preserves all of them; arithmetic rounds. */
 export class LongDecimal extends Number {
   constructor(text: string);

@@ -73,6 +73,7 @@ class UndoRepair(Request, kw_only=True):
 
     name: Name of the repair.
     add: Paths of counters, such as `players/*/gold`, for which only the repair's delta is reversed.
+    across_migrations: With `add`, do not skip the spaces whose `migrations_applied` has changed since the repair.
     ignore_deleted: Do not report deleted spaces.
     dry_run: Only report what would change.
     cursor: The `next` of the previous page.
@@ -81,6 +82,7 @@ class UndoRepair(Request, kw_only=True):
 
     name: str
     add: Annotated[list[Annotated[str, Meta(max_length=1024)]], Meta(max_length=64)] = field(default_factory=list)
+    across_migrations: bool = False
     ignore_deleted: bool = False
     dry_run: bool = False
     cursor: UndoCursor | None = None

@@ -34,6 +34,14 @@ def rollback_shortfall(report: SpacesRolledBack, to: object, *, filters: Sequenc
 
     `filters` are the values of the options that select spaces: `where`, `by` and `names`.
     """
+    if report.split_by_groups:
+        sides = [
+            f"undone in {trade.space}, remains in {trade.other or 'another space'}" for trade in report.one_sided or ()
+        ]
+        return (
+            f"{_describe('trades are split, because spaces changed between the groups', sides)}. Use "
+            f"`lastgood repair`, or undo all groups with `lastgood rollback {report.undo}`"
+        )
     is_whole_undo = is_undo_label(to) and all(value is None for value in filters)
     # During a rolling upgrade, the leader may send no codes. Any skipped space may then still be damaged.
     has_unknown_reasons = report.without and not report.skipped_counts

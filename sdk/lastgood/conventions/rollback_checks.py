@@ -1,27 +1,38 @@
 """Asks a node to check what a rollback selects.
 
-Clients of 0.13.0 check an empty prefix and an outdated label themselves, and cannot override a refusal. On the stream,
-a node therefore makes these checks only if their override is an explicit False. A node of 0.13.0 refuses the unknown
-field, so a request that needs a check never runs without it.
+Clients of 0.13.0 check an empty prefix and an outdated label themselves, and can override neither a refusal nor the
+skipping of a trade. On the stream, a node therefore makes each check only if its override is an explicit False. A node
+of 0.13.0 refuses the unknown field, so a request that needs a check never runs without it.
 """
 
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from lastgood.api.moments import AtTime, BeforeUpdate, parse_moment
 from lastgood.api.requests import PostRollbacks
+from lastgood.conventions.moments import is_undo_label
 
 
 def with_checks(request: PostRollbacks) -> PostRollbacks:
     """Asks for each check that concerns the request, unless the user has overridden it."""
     has_names = request.names is not UNSET
-    has_moment = request.to is not None or request.at is not UNSET
-    may_use_shared_snapshot = has_moment and (request.prefix is not None or not has_names)
+    moment = request.to or request.at or None
+    may_use_shared_snapshot = _may_be_reusable_label(moment) and (request.prefix is not None or not has_names)
+    keeps_trades_whole = selects_states_by_filter(request) and not request.split_trades and not is_undo_label(moment)
     return replace(
         request,
         all=False if request.prefix == "" and not has_names and not request.all else UNSET,
         shared_snapshot=False if may_use_shared_snapshot and not request.shared_snapshot else UNSET,
-        split_trades=bool(request.split_trades) if selects_states_by_filter(request) else UNSET,
+        split_trades=False if keeps_trades_whole else UNSET,
     )
+
+
+def _may_be_reusable_label(text: str | None) -> bool:
+    match parse_moment(text):
+        case AtTime(unless=None) | BeforeUpdate():
+            return False
+        case _:
+            return text is not None and not is_undo_label(text)
 
 
 def without_checks(request: PostRollbacks) -> PostRollbacks:

@@ -3,6 +3,7 @@ package main
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"os"
 
@@ -24,10 +25,17 @@ func main() {
 	}
 	must(client.Room(ctx, prefix+"c"))
 	fmt.Println(client.Put(ctx, prefix+"c", 3).(*lastgood.Refused).Code)
-	counts := must(client.List(ctx, prefix, "gold > 0", "", func(row lastgood.Listed) error {
+	counts, err := client.List(ctx, prefix, "gold > 0", "", func(row lastgood.Listed) error {
 		fmt.Println(row.Space)
 		return nil
-	}))
+	})
+	if incomplete, ok := errors.AsType[*lastgood.Incomplete](err); ok {
+		for name := range incomplete.Unreadable {
+			fmt.Println("incomplete", name)
+		}
+	} else {
+		must(0, err)
+	}
 	fmt.Println(counts.Seen, counts.Unknown)
 	for _, key := range os.Args[3:] {
 		decoded, ok := lastgood.SpaceKey(lastgood.SpaceName(key))

@@ -1,5 +1,5 @@
 // Usage: put.mjs URL PREFIX KEY...
-import { connect, spaceKey, spaceName } from './lastgood.mjs';
+import { connect, Incomplete, spaceKey, spaceName } from './lastgood.mjs';
 
 const [url, prefix, ...keys] = process.argv.slice(2), client = connect([url]);
 await client.put(`${prefix}a`, { gold: 1 });
@@ -7,6 +7,11 @@ for (const name of ['b', 'b']) console.log(await client.put(prefix + name, { gol
 await client.room(`${prefix}c`);
 await client.put(`${prefix}c`, 3).catch((error) => console.log(error.code));
 const listing = client.states(prefix, { where: 'gold > 0' });
-for await (const row of listing) console.log(row.space);
+try {
+  for await (const row of listing) console.log(row.space);
+} catch (error) {
+  if (!(error instanceof Incomplete)) throw error;
+  console.log(`incomplete ${[...error.unreadable.keys()]}`);
+}
 console.log(`${listing.seen} ${listing.unknown}`);
 for (const key of keys) console.log(`${spaceName(key)} ${spaceKey(spaceName(key)) === key}`);

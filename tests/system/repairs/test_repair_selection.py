@@ -9,9 +9,10 @@ from typing import Any
 import pytest
 
 import lastgood
-from lastgood.client.repair import record
+from lastgood.client.repair import moments, record
 from lastgood.client.repair.thinning import ThinningCheck
 from lastgood.sync import Store
+from tests.system.contract_client import Client
 from tests.system.repair_scene import NUMBERS, now
 from tests.system.users import User
 
@@ -136,3 +137,46 @@ def test_relative_moments_mean_a_new_period_after_an_undo(store: Store, name: st
     assert "resumes an earlier one" in store.repair(name, pay, **options).warnings[0]
     store.undo_repair(name)
     assert store.repair(name, pay, **options).warnings == []
+
+
+def test_repair_since_a_label_with_a_slash_is_resumed(store: Store, repair: Repair, name: str) -> None:
+    store.put(name, {"gold": 5})
+    store.space(name).snapshot("release/v2")
+    store.put(name, {"gold": 0})
+    for _ in range(2):
+        assert repair([name], since="release/v2", until="0s ago") == {}
+    assert store.get(name) == {"gold": 20}
+    assert "use --since @release/v2 --until 2" in repair([name], since="version:1")[name]
+
+
+@pytest.mark.parametrize("since", ["2027-01-10T10:00:00.000+00:00", "@a/b", "update:a/2", "version:3"])
+@pytest.mark.parametrize("until", ["2027-01-10T11:00:00.000+00:00", "@c/d", "update:c/4", "live"])
+def test_period_is_split_between_its_moments(since: str, until: str) -> None:
+    assert moments.split_period(f"{since}/{until}") == (since, until)
+
+
+@pytest.mark.parametrize("interface", ["command", "Python", "HTTP"])
+def test_undo_reverses_a_delta_across_a_migration_only_on_request(
+    user: User, store: Store, name: str, interface: str
+) -> None:
+    def undo(*, across_migrations: bool) -> dict[str, str]:
+        if interface == "command":
+            flags = ["--across-migrations"] * across_migrations
+            result = user.invoke("repair", name, "--undo", "--add", "gold", "--json", *flags)
+            return dict(json.loads(result.stdout)["left"])
+        if interface == "HTTP":
+            body = {"add": ["gold"], "across_migrations": across_migrations}
+            api = Client({"n1": user.endpoints[0]})
+            return dict(api.good("POST", f"/v1/repairs/{name}/undo", body)["left"])
+        try:
+            return store.undo_repair(name, add=["gold"], across_migrations=across_migrations).left
+        except lastgood.Incomplete as error:
+            return dict(error.result.left)
+
+    store.put(name, {"gold": 0})
+    store.repair(name, pay, names=[name], since="version:1")
+    store.put(name, {"gold": 2_000, "migrations_applied": 1})
+    assert "--across-migrations" in undo(across_migrations=False)[name]
+    assert store.get(name)["gold"] == 2_000
+    assert undo(across_migrations=True) == {}
+    assert store.get(name)["gold"] == 1_980

@@ -17,6 +17,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
+import lastgood.sync
 from lastgood import space_key, space_name
 from lastgood_server.tools.cli.main import cli
 from lastgood_server.tools.local import LocalCluster, free_ports
@@ -162,6 +163,16 @@ def test_put_survives_lost_responses_and_names_match_the_sdk(client, built, room
     assert lines[:5] == ["true", "false", "precondition_required", f"{prefix}b", "3 2"]
     assert lines[5:] == [f"{name} {json.dumps(space_key(name) is not None)}" for name in map(space_name, keys)]
     assert overwritten.load().headers["x-lastgood-lvc"] == "3"
+
+
+@pytest.mark.parametrize("client", TODAY, ids=client_id)
+@pytest.mark.slow
+def test_listing_fails_after_its_last_row_if_a_state_is_unreadable(client, built, room, whole):
+    prefix = f"{room.name}:"
+    with lastgood.sync.connect(whole.endpoints) as store:
+        store.put(f"{prefix}0", {"gold": 1, "seats": {1: "ann", "1": "bob"}})
+    lines = subprocess.check_output([*built(client, "put"), whole.endpoints[0], prefix], text=True).splitlines()
+    assert lines[3:] == [f"{prefix}a", f"{prefix}b", f"incomplete {prefix}0", "4 2"]
 
 
 def refuse(status: int, code: str):

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from lastgood.api.answers import ChangedFields, RollbackProgress, SpacesRolledBack
 from lastgood.api.requests import GetChangedFields, GetRollbackProgress, PostRollbacks, Request
 from lastgood.client.protocols import Client
+from lastgood.client.rollbacks.older_nodes import send_to_any_release
 from lastgood.errors import LastgoodError, NotFound
 
 SEARCH_TIMEOUT_S: Final = 1_800.0  # nodes may take this long to find the states of many spaces
@@ -20,8 +21,11 @@ OnProgress = Callable[[RollbackProgress], object]
 
 
 async def send_rollback(store: Client, request: PostRollbacks, on_progress: OnProgress | None) -> SpacesRolledBack:
-    result: SpacesRolledBack = await _search(store, request, request.idempotency_key, on_progress)
-    return result
+    async def send(request: PostRollbacks) -> SpacesRolledBack:
+        result: SpacesRolledBack = await _search(store, request, request.idempotency_key, on_progress)
+        return result
+
+    return await send_to_any_release(send, request)
 
 
 async def compare_fields(

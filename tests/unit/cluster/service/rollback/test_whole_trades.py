@@ -2,10 +2,12 @@
 
 import random
 from contextlib import closing
+from functools import partial
 
 import pytest
 from msgspec import UNSET
 
+from lastgood.api.answers import OneSided
 from lastgood.api.requests import RollbackGroup
 from lastgood_server.cluster.service.rollback import one_sided, whole_trades
 from lastgood_server.node.log import commands as ops
@@ -19,6 +21,7 @@ WHERE = "gold < 0"
 @pytest.fixture
 async def leader(tmp_path):
     with closing(Leader(tmp_path)) as leader:
+        leader.ask = partial(leader.ask, split_trades=False)
         for name in (*PLAYERS, "bob"):
             leader.one(ops.CreateSpaceOp(name))
             leader.save(name, {"gold": 5})
@@ -67,7 +70,9 @@ async def test_filter_by_author_keeps_trades_whole(leader):
     assert (await leader.ask(at=BEFORE, changed_by="cheat")).skipped["ann"] == ["split_trade"]
 
 
-@pytest.mark.parametrize("explicit", [{"split_trades": True}, {"names": ["ann"]}, {"only": "gold"}])
+@pytest.mark.parametrize(
+    "explicit", [{"split_trades": True}, {"split_trades": UNSET}, {"names": ["ann"]}, {"only": "gold"}]
+)
 async def test_explicit_request_splits_the_trade_with_a_warning(leader, explicit):
     trade(leader, ann=-1, bob=9)
     report = await leader.ask(where=WHERE, **explicit)
@@ -112,3 +117,70 @@ async def test_groups_skip_the_same_spaces_as_one_rollback(leader, seed):
         assert [space.space for report in reports for space in report.spaces] == [s.space for s in expected.spaces]
         assert not any(report.one_sided for report in reports)
     assert bad_players(leader) == expected.skipped.keys()
+
+
+@pytest.mark.parametrize("others", [{}, {"amy": -1}, {"amy": 7}, {"amy": 5, "al": 7}])
+async def test_side_that_a_trade_has_only_read_is_ignored(leader, others):
+    trade(leader, bob=3, abe=3)
+    trade(leader, ann=-1, bob=3, **others)
+    for gold in range(100):
+        leader.save("bob", {"gold": gold})
+    report = await leader.ask(where=WHERE)
+    assert [*skipped_sides(report).values()] == [name for name, gold in others.items() if gold == 7]
+    assert report.one_sided is UNSET
+
+
+async def test_space_that_a_trade_has_only_read_is_rolled_back_alone(leader):
+    trade(leader, ann=-1, amy=-1)
+    trade(leader, ann=-1, bob=9)
+    assert (await leader.ask(where=WHERE)).changed == 2
+
+
+@pytest.mark.parametrize("groups", [[UNSET], [RollbackGroup(None, "amy"), RollbackGroup("amy", None)]])
+@pytest.mark.parametrize(("seller", "buyer"), [("amy", "ann"), ("ann", "amy")])
+@pytest.mark.parametrize("is_buyer_bad", [True, False])
+async def test_escrow_is_whole_only_if_all_its_trades_are_undone(leader, groups, seller, buyer, is_buyer_bad):
+    trade(leader, **{seller: -1}, bob=6)
+    trade(leader, **{buyer: -1 if is_buyer_bad else 9}, bob=5)
+    trade(leader, abe=1, bob=8)
+    reports = [await leader.ask(where=WHERE, group=group) for group in groups]
+    assert bad_players(leader) == (set() if is_buyer_bad else {seller})
+    assert not any(report.one_sided for report in reports)
+
+
+@pytest.mark.parametrize("trade_count", [3, 4])
+async def test_escrow_that_is_used_repeatedly_must_end_as_it_began(leader, trade_count):
+    names = PLAYERS[:trade_count]
+    for name, escrow_gold in zip(names, (6, 5, 6, 5), strict=False):
+        trade(leader, **{name: -1}, bob=escrow_gold)
+    await leader.ask(where=WHERE)
+    assert len(bad_players(leader)) == trade_count % 2
+
+
+async def test_escrow_that_a_rollback_has_refilled_keeps_its_trade(leader):
+    trade(leader, ann=-1, bob=6)
+    trade(leader, amy=9, bob=5)
+    await leader.ask(prefix=None, names=["amy"], at="lvc:1")
+    await leader.ask(prefix=None, names=["bob"], at="lvc:2")
+    assert skipped_sides(await leader.ask(where=WHERE)) == {"ann": "bob"}
+
+
+async def test_side_that_equals_its_state_at_the_moment_needs_no_rollback(leader):
+    leader.save("amy", {"gold": 6})
+    trade(leader, ann=-1, amy=7)
+    leader.save("amy", {"gold": 5})
+    report = await leader.ask(where=WHERE, at=BEFORE)
+    assert (report.changed, report.one_sided) == (1, UNSET)
+
+
+@pytest.mark.parametrize("later_gold", [-3, 4])
+async def test_check_after_the_groups_finds_the_trades_that_they_have_split(leader, later_gold):
+    tx_id = trade(leader, abe=-1, ann=-1)
+    trade(leader, ada=-1, bob=5)
+    first = await leader.ask(where=WHERE, group=RollbackGroup(None, "al"))
+    leader.save("ann", {"gold": later_gold})
+    second = await leader.ask(where=WHERE, group=RollbackGroup("al", None))
+    group = RollbackGroup(completed=[report.undo for report in (first, second) if report.undo])
+    check = await leader.ask(where=WHERE, group=group, dry_run=True)
+    assert check.one_sided == ([OneSided("abe", "ann", tx_id)] if later_gold > 0 else UNSET)
+    assert (await leader.ask(prefix="an", where=WHERE, group=group, dry_run=True)).one_sided is UNSET
