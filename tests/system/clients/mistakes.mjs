@@ -255,7 +255,7 @@ const scenarios = {
     const room = await client.room(`${name}-new`);
     const newPlayer = { items: [] };
     const [ann, bob] = [await room.load(newPlayer), await room.load(newPlayer)];
-    for (const otherwise of [Symbol('missing'), new (class Game {})(), { tell() {} }]) {
+    for (const otherwise of [Symbol('missing'), Object.freeze(new (class Missing {})()), Object.freeze({ tell() {} })]) {
       await report(async () => await room.load(otherwise) === otherwise);
     }
     ann.items.push('hat');
@@ -338,7 +338,7 @@ const scenarios = {
     const refused = [
       NaN, Infinity, new Number(NaN), new Date(NaN), Promise.resolve(1), { then() {} }, [1].values(), (async function* () {})(),
       new ArrayBuffer(1), new Uint8Array(1), new Error('a'), Object.assign(new Error('a'), { code: 1 }), /a/, new WeakMap(),
-      new URLSearchParams('a=1'), new Blob(['a']), Symbol('a'), () => 1,
+      new URLSearchParams('a=1'), new Blob(['a']), Symbol('a'), () => 1, Object.assign([1], { total: 1 }),
     ];
     for (const value of refused) {
       for (const state of [value, [value], { nested: { value } }]) {
@@ -359,6 +359,24 @@ const scenarios = {
       (await client.get(`${name}-new`, newPlayer)).bag.push('sword');
       console.log(newPlayer.bag.length);
     }
+  },
+
+  async 'defaults-with-methods'() {
+    class Bag { items = []; add(item) { return this.items.push(item); } }
+    const copyOf = (otherwise) => client.get(`${name}-new`, otherwise);
+    const newPlayer = { bag: new Bag(), born: new Date(0), pets: new Map([['cat', new Bag()]]), tags: new Set(), best: Infinity, tell() {} };
+    for (const player of [await copyOf(newPlayer), await copyOf(Object.freeze(newPlayer))]) {
+      player.best -= 1;
+      console.log(player.bag.add(1), player.pets.get('cat').add(1), player.tags.add(Math.random()).size, player.born.getTime(), player.best);
+    }
+    for (const otherwise of [Object.create(null), new (class Game {})()]) console.log(await copyOf(otherwise) === otherwise);
+    class Hidden { #items = []; add(item) { this.#items.push(item); } }
+    class Bound { items = []; add = (item) => this.items.push(item); }
+    for (const bag of [new Hidden(), new Bound(), new WeakMap()]) {
+      console.log(await copyOf({ bag }).catch((error) => error instanceof TypeError && error.message.includes('"bag"')));
+    }
+    const room = await client.room(`${name}-new`);
+    await report(async () => room.save(await room.load() ?? new Bound()));
   },
 
   async 'outliving-task'() {

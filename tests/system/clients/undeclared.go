@@ -1,4 +1,4 @@
-// Checks that Change and Save preserve undeclared fields, with a store in memory. It prints only failures.
+// Checks that Change and Save preserve undeclared fields and the order of keys, with a store in memory. It prints only failures.
 package main
 
 import (
@@ -138,6 +138,35 @@ func leadingFields() {
 	} {
 		if saved := trade("["+stored+",{}]", func(a, _ *player) { a.Gold++ }); saved != "["+expected+",{}]" {
 			fmt.Println(stored, "became", saved, "instead of", expected)
+		}
+	}
+}
+
+func orderOfMapKeys() {
+	type loose struct {
+		Gold  int             `json:"gold"`
+		Hand  any             `json:"hand"`
+		Bag   []any           `json:"bag"`
+		Slots map[string]item `json:"slots"`
+	}
+	const sword, shield = `{"type":"sword","damage":3}`, `{"type":"shield","armor":{"z":"\"}","a":[]}}`
+	const stored = `{"gold":1,"hand":` + sword + `,"bag":[` + sword + `,` + shield + `],"slots":{"b":{"id":1,"x":1},"a":{}},"x":1}`
+	const expected = `{"gold":1,"hand":{"type":"sword","damage":3,"age":1},"bag":[` + shield + `],"slots":{"b":{"id":1,"x":1},"a":{}},"x":1}`
+	modify := func(a, _ *loose) { a.Hand.(map[string]any)["age"], a.Bag = 1, a.Bag[1:] }
+	if saved := trade("["+stored+",{}]", modify); !strings.HasPrefix(saved, "["+expected) {
+		fmt.Println(stored, "became", saved, "instead of", expected)
+	}
+
+	ctx, states := context.Background(), store{"a": ` { "\u00e9" : 1, "b": ` + sword + ` } `}
+	client := &lastgood.Client{Nodes: []string{"http://127.0.0.1"}, HTTP: &http.Client{Transport: states}}
+	room, err := client.Existing(ctx, "a")
+	must(err)
+	var state map[string]any
+	_, err = room.Load(ctx, &state)
+	must(err)
+	for range 2 {
+		if must(room.Save(ctx, &state)); states["a"] != `{"é":1,"b":`+sword+`}` {
+			fmt.Println("a save has changed the order of", states["a"])
 		}
 	}
 }
@@ -365,6 +394,7 @@ func main() {
 	savesOfOtherTypes()
 	examples()
 	leadingFields()
+	orderOfMapKeys()
 	replacedValues()
 	valuesWithoutIdentity()
 	editedSlices()

@@ -705,6 +705,12 @@ def test_go_change_and_save_preserve_undeclared_fields(built):
     assert (finished.stdout, finished.stderr, finished.returncode) == ("", "", 0)
 
 
+@pytest.mark.slow
+def test_go_reports_the_status_of_a_proxy_when_the_context_expires(built):
+    finished = subprocess.run(built(GO, "gateway"), capture_output=True, text=True)
+    assert (finished.stdout, finished.stderr, finished.returncode) == ("", "", 0)
+
+
 def test_failed_changes_save_nothing_and_release_their_rooms(back_end, rooms, meddler):
     assert back_end("failing:a failing:a,b calls") == ["conflict", "conflict", "2"]
     meddler.once(SAVE_MANY, refuse(410, "gone"))
@@ -898,6 +904,12 @@ def test_javascript_saves_a_value_exactly_or_not_at_all(scenario_command):
 @scenarios_of(JAVASCRIPT)
 def test_javascript_copies_a_default_that_has_no_equal_clone(scenario_command):
     assert run_scenario(scenario_command("defaults-with-classes")) == (["0"] * 3, 0)
+
+
+@scenarios_of(JAVASCRIPT)
+def test_javascript_copy_of_a_default_keeps_its_methods_and_shares_nothing(scenario_command):
+    lines = ["1 1 1 0 Infinity"] * 2 + ["false"] * 2 + ["true"] * 3 + ["ok"]
+    assert run_scenario(scenario_command("defaults-with-methods")) == (lines, 0)
 
 
 @pytest.mark.slow
