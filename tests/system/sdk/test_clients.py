@@ -771,7 +771,7 @@ def short_page(request):
 def test_listings_follow_pages_and_return_conditional_handles(back_end, rooms, meddler, prefix):
     rooms[1].save({"gold": 20, "pad": "a&b+é"})
     empty_page = json.dumps({"states": [], "next": f"{prefix}a"}).encode()
-    for rule in (short_page, lambda _: Reply(200, {}, empty_page), short_page):
+    for rule in (short_page, lambda _: Reply(200, {"server": "lastgood"}, empty_page), short_page):
         meddler.once(LIST, rule)
     assert back_end('list list::pad="a&b+é" list::gold>') == ["a=10,b=20,c=10", "b=20", "bad_request"]
     assert back_end("parts::/missing parts::/gold") == ["a=,b=,c=", "a=10,b=20,c=10"]
@@ -795,7 +795,7 @@ def first_row_fails(status: int, code: str):
     def rule(request):
         first, *others = request.send().body["saved"]
         failure = {"space": first["space"], "status": status, "code": code, "detail": "injected"}
-        return Reply(200, {}, json.dumps({"failed": 1, "saved": [failure, *others]}).encode())
+        return Reply(200, {"server": "lastgood"}, json.dumps({"failed": 1, "saved": [failure, *others]}).encode())
 
     return rule
 
