@@ -26,7 +26,7 @@ _SPELLING: Final = re.compile(
 )
 _NOT_FROM_DECIMAL: Final = re.compile(r"\+|[-.\d]+[eE]\d")  # a Decimal writes + only in an exponent, which is signed
 _ZONE_NAME: Final = re.compile(r" ?(UTC|GMT)\Z|\[[\w/+-]+\]\Z", re.ASCII)
-_WORD_OR_VERSION: Final = re.compile(r"[A-Za-z\d.+-]+", re.ASCII)  # unlike a mistyped amount, such as 5,00 or $5
+_VERSION: Final = re.compile(r"\d+\.\d+[.-][\w.+-]+", re.ASCII)  # unlike a mistyped amount, such as 5k or 5,00
 _YEAR_OR_MONTH: Final = re.compile(r"\d{4}(-\d\d)?", re.ASCII)
 
 
@@ -47,9 +47,8 @@ def judge_order(compare: Callable[[Any, Any], bool], stored: Any, constant: Any)
         return compare(value.isoformat(), constant)
     if not constant and isinstance(stored, str | Decimal | date | time | timedelta):  # `> ""` tests for any content
         return compare(str(stored), constant)
-    if isinstance(value, Decimal) and not _SPELLING.match(constant):  # such as "1.3" and "1.2.0"
-        is_code = is_text and _NOT_FROM_DECIMAL.match(stored)
-        return compare(str(stored), constant) if is_code or _WORD_OR_VERSION.fullmatch(constant) else None
+    if isinstance(value, Decimal) and _VERSION.fullmatch(constant):  # such as "1.3" and "1.2.0"
+        return compare(str(stored), constant)
     if not is_text:
         return None
     if isinstance(_spelled_constant(constant), datetime | time | timedelta):

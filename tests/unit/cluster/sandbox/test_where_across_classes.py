@@ -36,7 +36,7 @@ MATRIX: list[tuple[Any, Any, dict[str, bool | None]]] = [
     (str, "2027-01-05 14:05:00 +0000 UTC", {'a < "2027-01-05 14:06 UTC"': True}),
     (str, "2027-01-05T15:00:00+01:00[Europe/Paris]", {"a < 2027-01-05T14:30Z": True}),
     (str, "1.3", {'a >= "1.2.0"': True, 'a < "1.4-beta"': True}),
-    (Decimal, Decimal("900"), {'a < "abc"': True, 'a < "5 EUR"': None}),
+    (Decimal, Decimal("900.00"), {'a < "abc"': None, "a < 5k": None, 'a < "2027-02"': None, 'a < "5 EUR"': None}),
     (Rank, Rank.GOLD, {"a = gold": True, "a < silver": True}),
     (Decimal, Decimal("-4.50"), {"a < 0": True, 'a < "-10"': False, 'a = "-4.50"': True, "a = 3": False}),
     (Decimal, Decimal("45.00"), {'a < "5.00"': False, "a >= 45": True, 'a < "5,00"': None, 'a > ""': True}),
