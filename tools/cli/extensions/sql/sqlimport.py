@@ -179,8 +179,14 @@ def _import_into_existing_table(
         columns = [column_by_name[name] for name in named_columns]
     else:
         rows = chain([(first_line, first_row)], rows)
+        stored_columns = [column for column in columns if not column.is_generated]
         if len(first_row) < len(columns):  # only an export of all columns has the generated ones
-            columns = [column for column in columns if not column.is_generated]
+            columns = stored_columns
+        elif not any(first_row[len(stored_columns) :]) and any(
+            cell and column is not stored_column
+            for cell, column, stored_column in zip(first_row, columns, stored_columns, strict=False)
+        ):  # the last cell may be a NULL, or follow a trailing separator
+            raise BadCsv(f"line {first_line} may or may not have the generated columns of {table}; add a header line")
     fitted_rows = _reject_lossy_values(
         _fit_to_columns(rows, "the header" if named_columns else table, columns), columns
     )
