@@ -160,9 +160,7 @@ def test_state_of_a_codec_keeps_its_schema_and_the_offsets(codec_class: Any, use
 
 
 @pytest.mark.parametrize("first_time", [REWARD_TIME, datetime(2027, 1, 1, tzinfo=UTC)], ids=["zoned", "utc"])
-@pytest.mark.parametrize(
-    "kind, function", [(Player, earn), (Player, pay_reward), (None, lambda data: data.update(last_reward=REWARD_TIME))]
-)
+@pytest.mark.parametrize("kind, function", [(Player, earn), (None, lambda data: data.update(last_reward=REWARD_TIME))])
 def test_change_without_the_codec_keeps_the_schema_of_version_1(first_time: datetime, kind: Any, function: Any) -> None:
     codec = StructCodec(Player, version=1)
     stored = codec.pack(Player(0, first_time))
@@ -170,6 +168,15 @@ def test_change_without_the_codec_keeps_the_schema_of_version_1(first_time: date
     assert schema_of(changed) == schema_of(stored)
     expected = first_time if function is earn else REWARD_TIME
     assert codec.unpack(changed).last_reward.isoformat() == expected.isoformat()
+
+
+@pytest.mark.parametrize("undeclared", [{}, {"pet": "cat"}])
+def test_change_with_a_class_keeps_the_first_zone_of_a_state(undeclared: dict[str, str]) -> None:
+    stored = pack_anything(Player(0, datetime(2027, 1, 1, tzinfo=UTC)))
+    stored = change(change(stored, None, lambda data: data.update(undeclared)), Player, pay_reward)
+    assert unpack_anything(stored, Player).last_reward.tzinfo is BERLIN
+    assert StructCodec(Player, version=1).unpack(stored).last_reward == REWARD_TIME
+    assert undeclared.items() <= unpack_anything(stored).items()
 
 
 @dataclasses.dataclass
