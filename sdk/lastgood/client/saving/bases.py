@@ -31,7 +31,7 @@ class Refusals:
 
     loads: LoadCounter
     last_load_count: int
-    fresh_save_count: int  # that of `loads` at the first refusal
+    retry_mark: tuple[int, int]  # `loads.fresh_save_count` and the program's last saved LVC at the first refusal
     count: int = 1
 
 

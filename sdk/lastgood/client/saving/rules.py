@@ -159,10 +159,11 @@ class _HandleClaim(Claim):
     def _count_refusal(self) -> int:
         refused = self.refused
         refusals = refused.refusals
-        # Requests that share an outdated base are refused in turn, but retry with a fresh one.
-        if refusals is None or (self.may_refresh_base and refusals.fresh_save_count != refusals.loads.fresh_save_count):
-            loads = _load_counters.setdefault(refused.space, LoadCounter())
-            refusals = Refusals(loads, loads.count, loads.fresh_save_count)
+        loads = _load_counters.setdefault(refused.space, LoadCounter())
+        # Requests that share an outdated base are refused in turn, but retry with a fresh one or with a change.
+        retry_mark = loads.fresh_save_count, last_saved_lvc(refused.space, refused.uid)
+        if refusals is None or (self.may_refresh_base and refusals.retry_mark != retry_mark):
+            refusals = Refusals(loads, loads.count, retry_mark)
         elif self.load_count > refusals.last_load_count:
             refusals.last_load_count = refusals.loads.count
             refusals.count += 1

@@ -281,13 +281,13 @@ async def test_third_refusal_of_a_refreshed_object_says_what_to_write(
         await room.save(fresh)
 
 
-async def test_other_changes_of_the_program_do_not_hide_a_refresh_in_place(room: lastgood.Space) -> None:
-    await room.save(game := {"coins": 0})
-    for error in (lastgood.Conflict, lastgood.Conflict, lastgood.MissingBase):
+async def test_requests_that_share_a_base_may_retry_with_a_change(room: lastgood.Space) -> None:
+    await room.save(shared := {"coins": 0})
+    for _ in range(4):
         await room.change(lambda state: state.update(coins=state["coins"] + 1))
-        with pytest.raises(error):
-            await room.save(game | {"at": 1}, base=game)
-        game.update(await room.load())
+        await room.load()
+        with pytest.raises(lastgood.Conflict):
+            await room.save({"coins": -1}, base=shared)
 
 
 async def test_refusals_without_a_load_stay_conflicts(room: lastgood.Space) -> None:
