@@ -42,6 +42,11 @@ def test_client_checks_in_place_of_a_released_node(tmp_path: Path) -> None:
             assert explanation in cases.through_python(store, options).text
             assert store.get("player-ann")["gold"] < 0
             assert cases.through_python(store, options | remedy).report["changed"] == 1
+        for gold in (1, -1):
+            for name in ("guest-ann", "guest-bob"):
+                store.put(name, {"gold": gold})
+        report = store.rollback(prefix="guest-", where="gold < 0", group_size=1)
+        assert (report.changed, report.groups, report.one_sided_complete) == (2, 2, False)
 
 
 def test_released_client_is_only_warned_of_a_split_trade(tmp_path: Path) -> None:

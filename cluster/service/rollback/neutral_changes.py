@@ -11,11 +11,10 @@ from typing import Final, NamedTuple
 from lastgood.api.moments import AtVersion
 from lastgood_server.cluster.answer import NO_DATA_CODES, suppress_problems
 from lastgood_server.cluster.service.reading.reads import Reads
-from lastgood_server.cluster.service.rollback.select import Selection
 from lastgood_server.node.log.commands import parse_part_id
 from lastgood_server.node.machine import StateMachine
 from lastgood_server.node.reads.pinned import PinnedVersion
-from lastgood_server.node.rollback.count import WHOLE_STATE, VersionRun
+from lastgood_server.node.rollback.count import VersionRun
 
 CYCLE_REACH_VERSIONS: Final = 8  # a cycle begins, and its last trade lies, within this distance of the given trade
 SEARCHED_VERSIONS_MAX: Final = 1 << 20  # in all spaces together
@@ -32,10 +31,8 @@ class Side(NamedTuple):
 class NeutralChanges:
     """Examines the histories of spaces for one rollback. The methods raise ProblemError."""
 
-    def __init__(self, reads: Reads, selection: Selection | None, *, machine: StateMachine) -> None:
-        """`selection` finds the states at the rollback's moment, and is None if there is no moment."""
+    def __init__(self, reads: Reads, *, machine: StateMachine) -> None:
         self._reads = reads
-        self._selection = selection
         self._machine = machine
         self._sides: dict[int, dict[str, Side]] = {}  # by uid and transaction ID
         self._searched: dict[int, VersionRun] = {}  # by uid
@@ -49,34 +46,29 @@ class NeutralChanges:
         return side if side is not None and await self._are_equal(uid, side.lvc - 1, side.lvc) else None
 
     async def find_cycle(self, uid: int, tx_id: str) -> list[VersionRun]:
-        """Returns changes that include the trade and together leave the space as it was, or an empty list."""
+        """Returns consecutive trades that include this one and leave the space as it was, or an empty list.
+
+        An ordinary save cannot be part of a cycle, because there is no record of where it has moved an item.
+        """
         if (side := await self._find_side(uid, tx_id)) is None:
             return []
         await self._search(uid, side.lvc - CYCLE_REACH_VERSIONS)
-        lvcs = [other.lvc for other in self._sides[uid].values() if abs(other.lvc - side.lvc) < CYCLE_REACH_VERSIONS]
+        lvcs = {other.lvc for other in self._sides[uid].values() if abs(other.lvc - side.lvc) < CYCLE_REACH_VERSIONS}
         starts = [lvc - 1 for lvc in lvcs if lvc <= side.lvc]
+        ends = [lvc for lvc in lvcs if lvc >= side.lvc]
+        cycles = [
+            (start, end)
+            for start, end in sorted(product(starts, ends), key=lambda run: (run[1] - run[0], run))
+            if lvcs.issuperset(range(start + 1, end)) and await self._are_equal(uid, start, end)
+        ]
         _, current_lvc = self._searched[uid]
-        ends = {lvc for lvc in lvcs if lvc >= side.lvc} | {current_lvc}
-        shortest_first = sorted(product(starts, ends), key=lambda run: (run[1] - run[0], run))
-        cycles = [(end, [(start, end)]) for start, end in shortest_first if await self._are_equal(uid, start, end)]
-        runs = await self._changes_since_equal_target(uid, current_lvc)
-        if any(start < side.lvc <= end for start, end in runs):
-            cycles.append((current_lvc, runs))
         # Overlapping cycles cancel out only if they return to the same content. The current one is preferred.
         for resting_lvc in [self._resting_lvcs[uid]] if uid in self._resting_lvcs else [current_lvc, *sorted(ends)]:
-            for end, runs in cycles:
+            for start, end in cycles:
                 if await self._are_equal(uid, end, resting_lvc):
                     self._resting_lvcs[uid] = resting_lvc
-                    return runs
+                    return [(start, end)]
         return []
-
-    async def _changes_since_equal_target(self, uid: int, current_lvc: int) -> list[VersionRun]:
-        if self._selection is None or (current := await self._pin(uid, current_lvc)) is None:
-            return []
-        (target,) = await self._selection.find_targets([current])
-        if not isinstance(target, PinnedVersion) or await self._hash(target) != await self._digest(uid, current.lvc):
-            return []
-        return self._machine.rollback_reader.changes_since(current, target.lvc, WHOLE_STATE) or []
 
     async def _find_side(self, uid: int, tx_id: str) -> Side | None:
         if self._name_of(uid) is None:

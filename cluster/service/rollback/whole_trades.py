@@ -3,7 +3,7 @@
 A withdrawn space keeps all its trades, so the spaces on their other sides are withdrawn in turn. The parts of a trade
 form a ring (one_sided.py), which this follows until no further trade is split.
 
-A side that a trade has not changed is ignored. A *cycle* of changes, which together leave a space as it was, counts as
+A side that a trade has not changed is ignored. A *cycle* of trades, which together leave a space as it was, counts as
 undone if all its trades are undone on their other sides (neutral_changes.py).
 
 In a rollback in groups, the other side may belong to another group. Such spaces are planned as a *forecast*, which is
@@ -55,8 +55,7 @@ class WholeTrades:
         self._plan = plan
         self._forecast = plan.empty_copy()
         self._search = OneSidedSearch(reads, machine, ReportDeadline(is_dry_run=True), CHANGES_MAX)
-        selection = None if plan.request.moment is None else self._forecast.selection
-        self._neutral = NeutralChanges(reads, selection, machine=machine)
+        self._neutral = NeutralChanges(reads, machine=machine)
         self._undone: dict[int, _UndoneTrades] = {}  # by uid
         self._undone_earlier: dict[int, dict[str, int]] = {}  # by uid: the trades that earlier rollbacks have undone
         self._unforecast_names = set(plan.selection.names_of_pending_groups)
@@ -171,8 +170,8 @@ class WholeTrades:
             visited_uids.add(uid)
             if uid in next_uids:
                 uid = next_uids[uid]
-            elif tx_id in await self._trades_undone_earlier(uid):
-                return None
+            elif tx_id in (undone_earlier := await self._trades_undone_earlier(uid)):
+                uid = undone_earlier[tx_id]
             elif (side := await self._neutral.find_unchanged_side(uid, tx_id)) is not None:
                 uid = side.next_uid
             else:

@@ -165,11 +165,26 @@ async def test_escrow_that_a_rollback_has_refilled_keeps_its_trade(leader):
     assert skipped_sides(await leader.ask(where=WHERE)) == {"ann": "bob"}
 
 
-async def test_side_that_equals_its_state_at_the_moment_needs_no_rollback(leader):
-    leader.save("amy", {"gold": 6})
+@pytest.mark.parametrize("moment", [{}, {"at": BEFORE}])
+@pytest.mark.parametrize("is_last_change_a_trade", [False, True])
+async def test_mailbox_that_an_ordinary_save_has_emptied_keeps_its_trade(leader, moment, is_last_change_a_trade):
     trade(leader, ann=-1, amy=7)
-    leader.save("amy", {"gold": 5})
-    report = await leader.ask(where=WHERE, at=BEFORE)
+    leader.save("amy", {"gold": 4 if is_last_change_a_trade else 5})
+    if is_last_change_a_trade:
+        trade(leader, ann=-2, amy=5)
+    assert skipped_sides(await leader.ask(where=WHERE, **moment)) == {"ann": "amy"}
+    assert leader.load("ann")["gold"] < 0
+
+
+@pytest.mark.parametrize(("undone", "remaining"), [("amy", "bob"), ("bob", "amy")])
+async def test_side_that_was_rolled_back_earlier_does_not_hide_a_third_side(leader, undone, remaining):
+    trade(leader, ann=-1, amy=7, bob=9)
+    await leader.ask(prefix=undone, at=BEFORE)
+    assert skipped_sides(await leader.ask(where=WHERE)) == {"ann": remaining}
+    report = await leader.ask(where=WHERE, split_trades=True, dry_run=True)
+    assert [save.other for save in report.one_sided or ()] == [remaining]
+    await leader.ask(prefix=remaining, at=BEFORE)
+    report = await leader.ask(where=WHERE)
     assert (report.changed, report.one_sided) == (1, UNSET)
 
 
