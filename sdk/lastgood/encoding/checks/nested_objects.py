@@ -82,6 +82,14 @@ def declares_object_keys(cls: Any) -> bool:
     return any(isinstance(node, inspect.DataclassType | inspect.StructType) for node in key_nodes)
 
 
+@lru_cache(maxsize=256)
+def declares_untyped_members(cls: Any) -> bool:
+    """Returns whether a class can hold a set whose members are, or contain, `Any`."""
+    nodes = chain.from_iterable(nodes_within(field.type) for field in declared_fields(cls) or ())
+    set_nodes = (node for node in nodes if isinstance(node, inspect.SetType | inspect.FrozenSetType))
+    return inspect.AnyType in map(type, chain.from_iterable(map(nodes_within, set_nodes)))
+
+
 def find_unstored_field(value: Any, data: Any) -> str | None:
     """Returns a field of a loaded value, as `Class.field`, that has its default because the plain `data` lacks it."""
     cls: Any = type(value)

@@ -152,8 +152,15 @@ class _ObjectKey(dict[Any, Any]):
     __hash__ = object.__hash__  # type: ignore[assignment]
 
 
-def to_stable_form(value: Any, convert_zoned_time: Callable[[datetime], Any] = with_offset) -> Any:
-    """Returns a value that msgspec encodes like `value`, except for its unstable parts. It must have no cycles."""
+def to_stable_form(
+    value: Any,
+    convert_zoned_time: Callable[[datetime], Any] = with_offset,
+    convert_member: Callable[[Any], Any] | None = None,
+) -> Any:
+    """Returns a value that msgspec encodes like `value`, except for its unstable parts. It must have no cycles.
+
+    `convert_member` is applied to the stable form of each member of a set.
+    """
 
     def convert(value: Any) -> Any:
         cls: Any = type(value)
@@ -167,8 +174,10 @@ def to_stable_form(value: Any, convert_zoned_time: Callable[[datetime], Any] = w
                 for key, item in value.items()
             }
         if isinstance(value, COLLECTION_TYPES):
-            items = in_stable_order(value) if isinstance(value, set | frozenset) else value
-            return [item if type(item) in _SCALAR_TYPES else convert(item) for item in items]
+            is_set = isinstance(value, set | frozenset)
+            items = in_stable_order(value) if is_set else value
+            forms = [item if type(item) in _SCALAR_TYPES else convert(item) for item in items]
+            return list(map(convert_member, forms)) if is_set and convert_member else forms
         if (names := field_names(cls)) is None:
             return value
         config = getattr(cls, "__struct_config__", None)

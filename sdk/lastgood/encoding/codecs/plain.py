@@ -21,7 +21,12 @@ import msgspec
 from lastgood.encoding.checks.comparison import DEPTH_MAX
 from lastgood.encoding.checks.diagnostics import INT_MAX, INT_MIN, explain_encoding_errors
 from lastgood.encoding.checks.model_validation import dump_model
-from lastgood.encoding.checks.nested_objects import declares_object_keys, untyped_columns, untyped_fields
+from lastgood.encoding.checks.nested_objects import (
+    declares_object_keys,
+    declares_untyped_members,
+    untyped_columns,
+    untyped_fields,
+)
 from lastgood.encoding.checks.proving import (
     DEFERRED_CHECK_BYTES_MIN,
     VALUES_PER_STEP,
@@ -234,6 +239,17 @@ class _ZonedTime:
         self.time = time
 
 
+class _TupleMember:
+    """Makes the encoder pass a tuple within a set to its hook. As an array, it would load as an unhashable list."""
+
+    def __init__(self, items: list[Any]) -> None:
+        self.items = list(map(_mark_tuples, items))
+
+
+def _mark_tuples(member: Any) -> Any:
+    return _TupleMember(member) if type(member) is list else member
+
+
 def encode_with_zones(value: Any, name: str) -> bytes:
     """Encodes an object as its class would be encoded, but with extensions for the times that have zones."""
     with explain_encoding_errors(value, name) as reject:
@@ -242,9 +258,14 @@ def encode_with_zones(value: Any, name: str) -> bytes:
 
 def _encode_object(value: Any, reject: Converter) -> bytes:
     def to_extension(item: Any) -> Any:
+        if type(item) is _TupleMember:
+            content = msgspec.msgpack.encode((EXTENSION_TYPES[tuple][0], item.items), enc_hook=to_extension)
+            return msgspec.msgpack.Ext(EXTENSION_CODE, content)
         return _with_extensions(item.time, reject, True) if type(item) is _ZonedTime else reject(item)
 
-    return msgspec.msgpack.encode(to_stable_form(value, _ZonedTime), enc_hook=to_extension)
+    cls: Any = type(value)
+    convert_member = _mark_tuples if declares_untyped_members(cls) else None
+    return msgspec.msgpack.encode(to_stable_form(value, _ZonedTime, convert_member), enc_hook=to_extension)
 
 
 def _decode_extension(code: int, content: memoryview) -> Any:

@@ -384,3 +384,22 @@ def test_default_that_cannot_be_copied_is_refused_unless_a_class_may_exclude_it(
             copy_state(default)
     game = dataclasses.make_dataclass("Game", [("bag", list[str]), ("ids", Any)])([], ids)
     assert copy_state(game).ids is ids and copy_state(game).bag is not game.bag
+
+
+@pytest.mark.parametrize("form", ["dataclass", "Struct", "StructCodec", "dataclass in a list"])
+@pytest.mark.parametrize("set_type", [set, set[Any], set[tuple], frozenset], ids=str)
+@pytest.mark.parametrize("time", [datetime(2027, 1, 1), REWARD_TIME], ids=["naive", "zoned"])
+def test_tuples_in_a_set_without_a_member_type_load_as_tuples(form: str, set_type: Any, time: datetime) -> None:
+    value = (set_type({(1, 2), (3, (4, "a"))}), time)
+    loaded = round_trip_in(form, tuple[set_type, datetime])(value)
+    has_zone_names = form != "StructCodec"
+    assert behaviour(loaded, has_zone_names=has_zone_names) == behaviour(value, has_zone_names=has_zone_names)
+
+
+@pytest.mark.parametrize("undeclared", [{}, {"pet": "cat"}], ids=["declared", "undeclared"])
+def test_change_keeps_the_tuples_in_a_set_without_a_member_type(undeclared: dict[str, str]) -> None:
+    board = dataclasses.make_dataclass("Board", [("cells", set)])
+    stored = change(pack_anything([board({(1, 2)})]), None, lambda data: data[0].update(undeclared))
+    for cell in (3, 4), (5, 6):
+        stored = change(stored, list[board], lambda boards, cell=cell: boards[0].cells.add(cell))
+    assert unpack_anything(stored, list[board]) == [board({(1, 2), (3, 4), (5, 6)})]
