@@ -69,6 +69,8 @@ export interface Listing<State = any> extends AsyncGenerator<Listed<State>, void
   readonly seen: number;
   /** How many of them were skipped, because they have no readable state or the condition does not apply. */
   readonly unknown: number;
+  /** By name, the reason and advice for skipped spaces with a value that the condition cannot compare; at most 100 per page. */
+  readonly undecidable: ReadonlyMap<string, string>;
 }
 
 export interface ListOptions {

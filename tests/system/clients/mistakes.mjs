@@ -379,6 +379,26 @@ const scenarios = {
     await report(async () => room.save(await room.load() ?? new Bound()));
   },
 
+  async 'defaults-with-hidden-behaviour'() {
+    const copyOf = (otherwise) => client.get(`${name}-new`, otherwise);
+    class Phase { constructor(label, next) { Object.freeze(Object.assign(this, { label, next })); } }
+    for (const phase of [new Phase('lobby'), new Phase('lobby', Object.freeze([new Phase('game')])), new Phase('lobby', [])]) {
+      console.log((await copyOf({ phase })).phase === phase);
+    }
+    class Bag { items = []; constructor() { Object.defineProperty(this, 'count', { enumerable: true, get() { return this.items.length; } }); } }
+    const bag = await copyOf(new Bag());
+    bag.items.push('sword');
+    console.log(bag.count);
+    const golds = new WeakMap(); // as compilers implement private members
+    class Wallet { constructor() { golds.set(this, 5); } toJSON() { return { gold: golds.get(this) }; } }
+    class Tally { items = []; constructor() { Object.defineProperty(this, 'count', { get: () => this.items.length }); } }
+    for (const part of [new Wallet(), new Tally()]) {
+      console.log(await copyOf({ part }).then(() => 'copied', (error) => error instanceof TypeError && error.message.includes('"part"')));
+    }
+    class Stamped { gold = 5; toJSON() { return { gold: this.gold, nonce: Math.random() }; } }
+    console.log((await copyOf(new Stamped())).gold);
+  },
+
   async 'outliving-task'() {
     const room = await client.room(name);
     for (const fails of [true, false]) {

@@ -37,6 +37,9 @@ func main() {
 		must(0, err)
 	}
 	fmt.Println(counts.Seen, counts.Unknown)
+	for name := range counts.Undecidable {
+		fmt.Println("undecidable", name)
+	}
 	for _, key := range os.Args[3:] {
 		decoded, ok := lastgood.SpaceKey(lastgood.SpaceName(key))
 		fmt.Println(lastgood.SpaceName(key), ok && decoded == key)

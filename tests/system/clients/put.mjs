@@ -14,4 +14,5 @@ try {
   console.log(`incomplete ${[...error.unreadable.keys()]}`);
 }
 console.log(`${listing.seen} ${listing.unknown}`);
+for (const name of listing.undecidable.keys()) console.log(`undecidable ${name}`);
 for (const key of keys) console.log(`${spaceName(key)} ${spaceKey(spaceName(key)) === key}`);

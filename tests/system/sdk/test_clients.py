@@ -175,6 +175,16 @@ def test_listing_fails_after_its_last_row_if_a_state_is_unreadable(client, built
     assert lines[3:] == [f"{prefix}a", f"{prefix}b", f"incomplete {prefix}0", "4 2"]
 
 
+@pytest.mark.parametrize("client", TODAY, ids=client_id)
+@pytest.mark.slow
+def test_listing_names_the_undecidable_states(client, built, room, whole):
+    prefix = f"{room.name}:"
+    with lastgood.sync.connect(whole.endpoints) as store:
+        store.put(f"{prefix}0", {"gold": "1,000"})
+    lines = subprocess.check_output([*built(client, "put"), whole.endpoints[0], prefix], text=True).splitlines()
+    assert lines[5:] == ["4 2", f"undecidable {prefix}0"]
+
+
 def refuse(status: int, code: str):
     problem = json.dumps({"code": code, "detail": "as the test says"}).encode()
     return lambda _: Reply(status, {"content-type": "application/problem+json"}, problem)
@@ -910,6 +920,12 @@ def test_javascript_copies_a_default_that_has_no_equal_clone(scenario_command):
 def test_javascript_copy_of_a_default_keeps_its_methods_and_shares_nothing(scenario_command):
     lines = ["1 1 1 0 Infinity"] * 2 + ["false"] * 2 + ["true"] * 3 + ["ok"]
     assert run_scenario(scenario_command("defaults-with-methods")) == (lines, 0)
+
+
+@scenarios_of(JAVASCRIPT)
+def test_javascript_copy_of_a_default_behaves_like_the_original_or_is_refused(scenario_command):
+    lines = ["true", "true", "false", "1", "true", "true", "5"]
+    assert run_scenario(scenario_command("defaults-with-hidden-behaviour")) == (lines, 0)
 
 
 @pytest.mark.slow
