@@ -13,7 +13,7 @@ from contextlib import suppress
 from gc import get_referents, is_tracked
 from itertools import compress, count
 from operator import length_hint
-from types import FunctionType, ModuleType, NoneType
+from types import FunctionType, MethodType, ModuleType, NoneType
 from typing import Any, Final
 
 import msgspec
@@ -260,7 +260,7 @@ def clone_state(state: Any, codec: Codec[Any]) -> Any:
 
 
 def copy_state(state: Any) -> Any:
-    """Returns a deep copy of a default, which shares its sentinels and locks.
+    """Returns a deep copy of a default, which shares its sentinels, locks and callbacks.
 
     A field of a class may be excluded from saves, so a value there that cannot be copied, such as a connection, is
     shared too. Anywhere else, such a value raises TypeError.
@@ -272,6 +272,7 @@ def copy_state(state: Any) -> Any:
             return duplicate
     memo = dict[int, Any]()  # `deepcopy` shares an object that is mapped to itself
     visited_ids = set[int]()
+    methods = []
     pending = [(state, False)]
     while pending:
         value, is_in_field = pending.pop()
@@ -281,6 +282,8 @@ def copy_state(state: Any) -> Any:
         visited_ids.add(id(value))
         if _is_sentinel(value):
             memo[id(value)] = value
+        elif cls is MethodType:
+            methods.append(value)
         elif (is_object := has_fields(cls) or is_model(cls)) or isinstance(value, EXCLUDED_CONTAINER_TYPES):
             pending += [(child, is_in_field or is_object) for child in get_referents(value)]
         elif not _can_copy(value, {}):
@@ -293,6 +296,7 @@ def copy_state(state: Any) -> Any:
                     f"the default contains a {cls.__qualname__}, which cannot be copied, so all callers would share "
                     "it; remove it from the default, and add it to the state after the load"
                 )
+    memo |= {id(method): method for method in methods if id(method.__self__) not in visited_ids}
     duplicate = copy.deepcopy(state, memo)
     return (*duplicate,) if type(duplicate) is tuple else duplicate  # `deepcopy` returns a tuple of constants itself
 

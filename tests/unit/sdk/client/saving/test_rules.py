@@ -624,6 +624,19 @@ async def test_default_without_an_equal_copy_is_not_shared(room: lastgood.Space,
     assert (state["member"] is member) != isinstance(member, Purse)
 
 
+async def test_callback_in_a_default_keeps_its_object_unless_that_is_copied(room: lastgood.Space) -> None:
+    class Listener:
+        def __init__(self) -> None:
+            self.events = []
+
+        def notify(self) -> None: ...
+
+    server, member = Listener(), Listener()
+    state = await room.load(default={"outer": server.notify, "member": member, "inner": member.notify})
+    assert state["outer"].__self__ is server
+    assert state["inner"].__self__ is state["member"] is not member
+
+
 @pytest.mark.parametrize("read", ["load", "get"])
 @pytest.mark.parametrize("default", [object(), ...], ids=["object", "ellipsis"])
 async def test_only_one_value_from_a_shared_default_is_saved(room: lastgood.Space, read: str, default: Any) -> None:
