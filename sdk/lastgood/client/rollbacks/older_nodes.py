@@ -16,7 +16,7 @@ async def send_to_any_release(
 ) -> SpacesRolledBack:
     """If the nodes do not know the checks, makes them with a dry run. That also repeats any other refusal."""
     try:
-        return await send(request)
+        return await send(replace(request))  # sending stores a sequence number in it, which must not be reused
     except BadRequest:
         if request.all is False or False not in (request.shared_snapshot, request.split_trades):
             raise
