@@ -203,14 +203,14 @@ def test_purge_covers_a_room_that_only_a_failed_run_has_seen(game, history, monk
     with monkeypatch.context() as patch:
         patch.setattr(game.bucket, "put", put_unless_broken)
         game.backup("run", "--prefix", game.prefix, code=1)
-    backups = game.lvcs(0)
+    backups = set(game.lvcs(0))  # the next run may back up the same version again
     if history != "alive":
         game.room(0).delete()
     game.run_after(72, "--purge-deleted", "1h")
-    assert game.lvcs(0) == backups
+    assert set(game.lvcs(0)) == backups
     game.run_after(1, "--purge-deleted", "1h")
-    remaining = [backup.lvc for backup in game.backups() if backup.space == game.name(0)]
-    assert remaining == (backups if history == "alive" else [])
+    remaining = {backup.lvc for backup in game.backups() if backup.space == game.name(0)}
+    assert remaining == (backups if history == "alive" else set())
     assert not [name for name in game.bucket.kept if name.startswith("failed/")]
     game.backup("verify")
 
