@@ -162,7 +162,7 @@ def test_export_returns_the_imported_content(run: Run, tmp_path: Path) -> None:
     assert not (tmp_path / "x").exists()
 
 
-def test_failed_import_reports_the_lvc_to_roll_back_to(run: Run, cluster: FakeCluster, tmp_path: Path) -> None:
+def test_failed_import_changes_nothing(run: Run, cluster: FakeCluster, tmp_path: Path) -> None:
     run("space", "create", "room")
     run("write", "room", "--offset", 0, "-", input=b"x")
     (tmp_path / "in").write_bytes(os.urandom(3 << 20))
@@ -170,7 +170,7 @@ def test_failed_import_reports_the_lvc_to_roll_back_to(run: Run, cluster: FakeCl
     failed = run("import", "room", tmp_path / "in", "--json")
     assert failed.code == 1
     assert failed.json["error"]["rollback_lvc"] == 1
-    assert "roll back to version 1" in failed.err
+    assert "nothing has changed" in failed.err and run("read", "room").out == b"x"
 
 
 def test_snapshot_show_accepts_an_attached_or_separate_reference(run: Run) -> None:

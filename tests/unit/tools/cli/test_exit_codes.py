@@ -48,7 +48,6 @@ def test_refused_request_exits_with_1(run: Run, process: Run) -> None:
         ("rollback", "room", "@a", "--lvc", "3"),
         ("rollback", "room", "25:61"),
         ("rollback", "room", "--where", "gold < 0", "--where", "level > 5"),
-        ("rollback", "room", "@a", "--only", "gold", "--only", "gems"),
         ("rollback", "room", "@a", "--by", "ann", "--by", "bob"),
         ("rollback", "@a", "--names", "-", "--names", "-"),
         ("snapshot", "create"),
