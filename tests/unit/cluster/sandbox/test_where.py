@@ -218,6 +218,15 @@ def test_deletion_does_not_decide_by_the_spelling_of_a_boolean(
         ('seen < "30d ago"', "a time such as"),
         ("gold > .5", "a number as in JSON"),
         ("(" * 250 + "gold < 0" + ")" * 250, "more than 64 levels"),
+        ("region in [1, 2]", "a list such as"),
+        ("region in (eu us)", "',' or ')' is expected at character 15"),
+        ("region in (eu", "character 14, where it ends"),
+        ("region in (,)", "a value"),
+        ("region in ((1))", "a value"),
+        ("gold in (1,000)", "a number as in JSON"),
+        ("region not in (eu)", "where there is 'not'"),
+        ("a/*/x in () or b/*/x < 1", "the same collection"),
+        (f"a in ({'1,' * 250}) or b in ({'1,' * 251})", "more than 500 values"),
         ("x" * 5_000, "the limit is 4096"),
     ],
 )
@@ -260,4 +269,24 @@ def test_comparison_with_a_field_name_is_rejected(text: str) -> None:
 
 def test_sql_queries_are_distinguished_from_conditions() -> None:
     assert is_query("select * from players where gold < 0") and is_query(" WITH x AS (select 1) select * from x")
-    assert not any(map(is_query, ["selected < 3", "select < 3", "with = 4", "gold < 0"]))
+    assert not any(map(is_query, ["selected < 3", "select < 3", "with = 4", "values in (1)", "gold < 0"]))
+
+
+@pytest.mark.parametrize(
+    ("text", "equivalent"),
+    [
+        ('region in ("eu", "us")', 'region = "eu" or region = "us"'),
+        ("region IN(eu,'u,s',)", "region = eu or region = 'u,s'"),
+        ("a in (1,2.50,true,null) and b = x,y", "(a = 1 or a = 2.50 or a = true or a = null) and b = x,y"),
+        ('(p/*/a in (")")) or in in (in, or)', 'p/*/a = ")" or (in = in or in = or)'),
+    ],
+)
+def test_in_is_the_or_of_equalities(text: str, equivalent: str) -> None:
+    assert parse(text) == parse(equivalent)
+
+
+def test_empty_list_matches_no_state() -> None:
+    for state in {"a": 1}, {"a": None}, {"a": [1]}, {}:
+        assert parse("a in ()").judge(state) == {(): False}
+        assert parse("a/* in ()").judge_strictly(state) is False
+    assert parse("a in () or b = 1").judge({"b": 1}) == {(): True}
