@@ -7,7 +7,8 @@ Equal states have equal digests, regardless of the node, process or checkpoint f
 - the content, version and dirty-tracking mark (node/pages/page_table.py) of every page, including those of snapshots;
 - the number, but not the content, of sessions, idempotency keys and staged transactions;
 - from level AUDITED_TABLES on, checksums of the last uses of authors, and of the fences;
-- from level TENANT_SHARES on, the use of the reserve of idempotency keys, and the number of retained updates.
+- from level TENANT_SHARES on, the use of the reserve of idempotency keys, and the number of retained updates;
+- from level INDEXES on, a checksum of the declarations of indexes.
 
 While the entry is applied, references to the state are collected into an `AuditView`. A worker thread then hashes the
 spaces that have changed since the previous audit. Views must therefore be processed one at a time, in order. After a

@@ -18,6 +18,7 @@ from lastgood.api.answers import Found as Found
 from lastgood.api.answers import Happening as Happening
 from lastgood.api.answers import HistoryStatus as HistoryStatus
 from lastgood.api.answers import Imported as Imported
+from lastgood.api.answers import IndexInfo as IndexInfo
 from lastgood.api.answers import KeyBack as KeyBack
 from lastgood.api.answers import KeyChange as KeyChange
 from lastgood.api.answers import KeyEntry as KeyEntry
@@ -82,6 +83,7 @@ from lastgood.errors import Gone as Gone
 from lastgood.errors import IdempotencyConflict as IdempotencyConflict
 from lastgood.errors import ImportFailed as ImportFailed
 from lastgood.errors import Incomplete as Incomplete
+from lastgood.errors import Indexing as Indexing
 from lastgood.errors import Installing as Installing
 from lastgood.errors import InternalError as InternalError
 from lastgood.errors import LastgoodError as LastgoodError

@@ -5,7 +5,9 @@ from typing import Final
 
 from lastgood.api.operation import Operation
 
-_NAMES: Final = "keys spaces states rollbacks events cluster consul fields many_states repairs routes snapshots updates"
+_NAMES: Final = (
+    "keys spaces states rollbacks events cluster consul fields many_states repairs routes snapshots updates indexes"
+)
 SUBJECTS: Final = [import_module(f"lastgood.api.{name}") for name in _NAMES.split()]
 OPERATIONS: Final[list[Operation]] = [
     vars(member)["operation"]

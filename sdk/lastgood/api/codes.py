@@ -45,6 +45,7 @@ _ROWS: Final = (
     ErrorCode("internal", 500, "Internal error", outcome_known=False),
     ErrorCode("no_leader", 503, "No leader", retryable=True),
     ErrorCode("installing", 503, "Snapshot transfer in progress", retryable=True),
+    ErrorCode("indexing", 503, "Index is being built", retryable=True),
     ErrorCode("unknown_outcome", 504, "Unknown outcome", retryable=True, outcome_known=False),
     ErrorCode("storage_full", 507, "Storage full", retryable=True),
 )
