@@ -197,8 +197,9 @@ def _sorted_fields(state: Any) -> Any:
     return msgspec.to_builtins(state, order="deterministic", enc_hook=vars)
 
 
-def record_returned(state: object, base: Base, size_bytes: int, default: object = NO_DEFAULT) -> None:
+def record_returned(state: object, kind: Any, base: Base, size_bytes: int, default: object = NO_DEFAULT) -> None:
     """Records a state that `load`, `get` or `change` is about to return."""
+    base.loaded_type = kind
     if state is default:  # a sentinel
         base.is_shared = True
     known_states.add(state, base, size_bytes)

@@ -11,6 +11,8 @@ from typing import Any, Final, NoReturn
 from msgspec import inspect
 
 from lastgood.encoding.classes.defaults import OBJECT_NODES
+from lastgood.encoding.classes.mirrors import is_model
+from lastgood.encoding.classes.models import alternative_names, class_node
 from lastgood.encoding.classes.schema import default_of_field, walk_type
 from lastgood.encoding.frame import Incompatible, Memento
 from lastgood.process.once import is_first_time
@@ -94,6 +96,8 @@ class FieldRenamer:
                     on_two_names(node.cls, new_name, old_name)
 
     def _rename_within(self, node: Any, value: Any, check: _ObjectCheck | None) -> Any:
+        if isinstance(node, inspect.CustomType):
+            node = class_node(node.cls) or node
         if isinstance(node, inspect.UnionType):
             for member in node.types:
                 tag_field = getattr(member, "tag_field", None)
@@ -134,11 +138,14 @@ class FieldRenamer:
 
 
 def _refuse_missing_field(memento: Memento, node: Any, stored: dict[Any, Any]) -> None:
+    if is_model(node.cls):
+        stored = {alternative_names(node.cls).get(key, key): value for key, value in stored.items()}
     declared_names = {getattr(node, "tag_field", None), *(field.encode_name for field in node.fields)}
     undeclared = {key: value for key, value in stored.items() if key not in declared_names}
     for field in node.fields if undeclared else ():
         if field.encode_name not in stored and any(value != default_of_field(field) for value in undeclared.values()):
             raise Incompatible(
                 f"the state lacks {node.cls.__name__}.{field.name}, and the codec that saved it as {memento.schema!r} "
-                f"version {memento.version} may have renamed that field; read it with a codec of that version or later"
+                f"version {memento.version} may have renamed that field; use the field's current name, or read the "
+                "state with a codec of that version or later"
             )

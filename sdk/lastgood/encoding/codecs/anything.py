@@ -30,7 +30,7 @@ from lastgood.encoding.classes.renames import FieldRenamer
 from lastgood.encoding.classes.stable_forms import find_unstable_types, to_stable_form
 from lastgood.encoding.codecs.plain import NO_SCHEMA, pack_plain, unpack_plain
 from lastgood.encoding.codecs.protobuf import ProtobufCodec
-from lastgood.encoding.codecs.structs import Codec, StructCodec, encode_payload
+from lastgood.encoding.codecs.structs import Codec, StructCodec, encode_payload, newest_codec_versions
 from lastgood.encoding.frame import DamagedMemento, Incompatible, Kind, Memento, Unsavable
 
 VALUE_SCHEMA: Final = "value"
@@ -107,7 +107,7 @@ def unpack_anything(memento: Memento, kind: Any = None) -> Any:
             return _to_ndarray(msgspec.msgpack.decode(memento.payload, type=_Array))
         if kind is None:
             return GENERIC_DECODERS[memento.kind](memento.payload)
-        if memento.reads_from > 1 and _is_other_version(kind, memento):
+        if memento.reads_from > 1 and _may_use_old_names(kind, memento):
             plain_data = GENERIC_DECODERS[memento.kind](memento.payload)
             FieldRenamer(type_info(kind), {}).check_missing_fields(plain_data, memento)
         value = GENERIC_DECODERS[memento.kind](memento.payload, type=kind, dec_hook=load_model)
@@ -125,10 +125,11 @@ def unpack_anything(memento: Memento, kind: Any = None) -> Any:
     return value
 
 
-def _is_other_version(kind: Any, memento: Memento) -> bool:
-    """A class with another name than the schema is only a view of some fields."""
-    has_schema_name = getattr(kind, "__name__", "").lower() == memento.schema.lower()
-    return has_schema_name and _fingerprint_of(kind) != memento.fingerprint
+def _may_use_old_names(kind: Any, memento: Memento) -> bool:
+    """A class has no version. It is a view with current names only if its program has a codec that reads the state."""
+    if getattr(kind, "__name__", "").lower() == memento.schema.lower():
+        return _fingerprint_of(kind) != memento.fingerprint
+    return newest_codec_versions.get(memento.schema, 0) < memento.reads_from
 
 
 def decode_exact_state(memento: Memento) -> Any:

@@ -10,7 +10,7 @@ from copy import copy
 from datetime import datetime
 from functools import cached_property
 from types import NoneType, UnionType
-from typing import Any, ClassVar, Protocol, TypeAliasType, Union, _SpecialForm, get_args, get_origin
+from typing import Any, ClassVar, Final, Protocol, TypeAliasType, Union, _SpecialForm, get_args, get_origin
 
 import msgspec
 from msgspec.structs import replace
@@ -66,6 +66,10 @@ class Codec[S](Protocol):
         """Returns a new state from a memento."""
 
 
+newest_codec_versions: Final[dict[str, int]] = {}
+"""For each schema, the highest version of which this program has created a codec."""
+
+
 class VersionedCodec:
     """The base of the built-in codecs. It holds the schema's name and versions, and checks which mementos are
     readable.
@@ -93,6 +97,7 @@ class VersionedCodec:
         self.version = version
         self.reads_from = reads_from
         self.readable_from = readable_from
+        newest_codec_versions[name] = max(version, newest_codec_versions.get(name, version))
 
     def _memento(self, payload: bytes) -> Memento:
         return Memento(

@@ -4,10 +4,12 @@ from dataclasses import field, make_dataclass
 from typing import Any
 
 import msgspec
+import pydantic
 import pytest
 
 import lastgood
 from lastgood.encoding.codecs.anything import unpack_anything
+from lastgood.encoding.codecs.structs import newest_codec_versions
 
 CODECS = [lastgood.StructCodec, lastgood.JsonCodec]
 pytestmark = pytest.mark.parametrize("make", CODECS)
@@ -259,3 +261,30 @@ def test_class_is_a_version_of_the_schema_whose_name_differs_in_case(make):
     saved = make(new, name="Player", version=2, renamed={"Player.blocked": "banned"}).pack(new(True))
     with pytest.raises(lastgood.Incompatible, match=r"lacks Player\.banned"):
         unpack_anything(saved, old)
+
+
+class PlayerOut(pydantic.BaseModel):
+    banned: bool = False
+
+
+class EitherName(pydantic.BaseModel):
+    banned: bool = pydantic.Field(False, validation_alias=pydantic.AliasChoices("banned", "blocked"))
+
+
+@pytest.mark.parametrize("view", [PlayerOut, make_dataclass("Summary", [("banned", bool, False)])])
+def test_view_in_a_reverted_deploy_never_loads_the_default_of_a_renamed_field(make, view):
+    new = player(blocked=bool, games=int)
+    saved = make(list[new], name="roster", version=2, renamed={"Player.blocked": "banned"}).pack([new(True, 7)])
+    del newest_codec_versions["roster"]  # the older deploy is another process
+    make(list[player(banned=bool)], name="roster", version=1)
+    with pytest.raises(lastgood.Incompatible, match=rf"lacks {view.__name__}\.banned"):
+        unpack_anything(saved, list[view])
+    assert unpack_anything(saved, list[EitherName])[0].banned
+
+
+def test_model_with_the_name_of_the_schema_never_loads_the_default_of_a_renamed_field(make):
+    new = player(blocked=bool)
+    saved = make(new, version=2, renamed={"Player.blocked": "banned"}).pack(new(True))
+    with pytest.raises(lastgood.Incompatible, match=r"lacks Player\.banned"):
+        unpack_anything(saved, pydantic.create_model("Player", banned=(bool, False)))
+    assert unpack_anything(saved, pydantic.create_model("Player", blocked=(bool, False))).blocked

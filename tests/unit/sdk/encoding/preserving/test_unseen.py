@@ -172,6 +172,18 @@ async def test_declared_defaults_are_written_unless_the_schema_is_newer(room: la
         assert await room.load() == {"gold": 1, "bag": "axe"} | added_fields
 
 
+@pytest.mark.parametrize("derive", [lambda state: state, dataclasses.replace])
+async def test_save_without_the_codec_that_renamed_a_field_keeps_older_classes_out(room, derive) -> None:
+    old, new = (dataclasses.make_dataclass("Player", [(name, bool, False)]) for name in ("banned", "blocked"))
+    codec = StructCodec(new, version=2, renamed={"Player.blocked": "banned"})
+    await room.save(old(True))
+    player = await room.load(codec)
+    await room.save(derive(player), base=player)
+    assert await room.load(codec) == new(True)
+    with pytest.raises(Incompatible, match=r"lacks Player\.banned"):
+        await room.load(old)
+
+
 async def test_nested_default_is_not_added_to_a_newer_schema(room: lastgood.Space) -> None:
     stored = {"gold": 1, "gems": 500, "items": [{"name": "axe"}]}
     codec = JsonCodec(Player, version=1)
