@@ -43,6 +43,16 @@ class VersionIdentity(NamedTuple):
     """A digest of `MigrateSyntax.used`, followed by one of `MigrateSyntax.possibly_used`."""
 
 
+class StepRecord(NamedTuple):
+    """Identifies a step in a list of migration steps."""
+
+    number: int
+    name: str
+    """Empty for a lambda, or another callable that has no name."""
+    digest: bytes = b""
+    """See `step_digests.py`."""
+
+
 class Lineage(msgspec.Struct, frozen=True, array_like=True):
     """Records which code last ran a state, and which migrations the state has been through.
 
@@ -78,8 +88,8 @@ class Lineage(msgspec.Struct, frozen=True, array_like=True):
     """Checksum of the state as older code saved it, which reveals edits by other clients. Set only within a note."""
     last_migration: bytes = b""
     """The `VersionIdentity.migration_digest` of the last version that ran `migrate` on the state, or created it."""
-    last_step: tuple[int, str] | None = None
-    """The number and name ("" if none) of the last migration step. Valid only if `migrations_applied` is the number."""
+    last_step: StepRecord | None = None
+    """The last migration step. Valid only if `migrations_applied` is its number."""
 
     @property
     def predates_steps(self) -> bool:

@@ -129,6 +129,72 @@ async def test_renamed_and_unnamed_steps_are_accepted(room: lastgood.Space) -> N
     assert await room.load() == {"gold": 500, FIELD: 1}
 
 
+def scale(state: dict[str, Any], factor: int) -> dict[str, Any]:
+    return state | {"gold": state["gold"] * factor}
+
+
+def closure_of(factor: int, setting: Any = None) -> Callable[[Any], Any]:
+    def step(state: dict[str, Any]) -> dict[str, Any]:
+        return scale(state, factor) if setting != "off" else state
+
+    return step
+
+
+def applying(function: Callable[[int], int]) -> Callable[[Any], Any]:
+    return lambda state: state | {"gold": function(state["gold"])}
+
+
+@dataclass(slots=True)
+class Scale:
+    factor: int
+
+    def __call__(self, state: dict[str, Any]) -> dict[str, Any]:
+        return scale(state, self.factor)
+
+
+FACTORIES: dict[str, Callable[[int], Any]] = {
+    "closure": closure_of,
+    "lambda": lambda factor: lambda state: scale(state, factor),
+    "default": lambda factor: lambda state, factor=factor: scale(state, factor),
+    "partial": lambda factor: partial(scale, factor=factor),
+    "instance": Scale,
+    "method": lambda factor: Scale(factor).__call__,
+    "function": lambda factor: applying({10: lambda gold: gold * 10, 3: lambda gold: gold * 3}[factor]),
+}
+
+
+@pytest.mark.parametrize("factory", FACTORIES)
+@pytest.mark.parametrize("deployed", [[10], [10, 10]], ids=str)
+async def test_steps_of_one_factory_are_told_apart(room: lastgood.Space, factory: str, deployed: list[int]) -> None:
+    async def migrate(factors: list[int]) -> int:
+        migrations = Migrations(map(FACTORIES[factory], factors))
+        return (await room.change(migrations.apply, default={"gold": 1, FIELD: 0}))["gold"]
+
+    gold = await migrate(deployed)
+    for place in range(len(deployed)):
+        with pytest.raises(lastgood.Incompatible, match=f"number {len(deployed)}.* as number {len(deployed) + 1}"):
+            await migrate([*deployed[:place], 3, *deployed[place:]])
+    assert await migrate(deployed) == gold
+    assert await migrate([*deployed, 10, 3]) == gold * 30
+
+
+async def test_step_may_capture_other_values_in_another_process(room: lastgood.Space) -> None:
+    for factors, setting in ([10], "first"), ([10], object()), ([10, 10], "third"), ([10, 10, 3], room):
+        migrations = Migrations([closure_of(factor, setting) for factor in factors])
+        await room.change(migrations.apply, default={"gold": 1, FIELD: 0})
+    assert await room.load() == {"gold": 300, FIELD: 3}
+
+
+async def test_host_tells_the_steps_of_one_factory_apart(game: Game) -> None:
+    rules = PLAIN + "def scale(n): return lambda state: state | {'gold': state['gold'] * n}\n" + STEPS
+    await game.start(PLAIN)
+    await game.start(rules % "scale(100)")
+    with pytest.raises(lastgood.Incompatible, match="as number 2"):
+        await game.start(rules % "scale(2), scale(100)")
+    assert (await game.start(rules % "scale(100)"))["gold"] == 1700  # the deploy is reverted
+    assert (await game.start(rules % "scale(100), scale(2)"))["gold"] == 3400
+
+
 @pytest.mark.parametrize("first", ["new host", "migrating host", "back end"])
 async def test_hosts_and_back_ends_share_the_record(game: Game, first: str) -> None:
     if first == "back end":
@@ -296,3 +362,24 @@ async def test_change_that_migrate_may_or_may_not_use_is_refused(game: Game, fie
         assert "could repeat or miss" in (await game.swap(host, rules(3, "18", to_cents), live=False)).error
         await game.swap(host, rules(3, "18", "Game(old.gold * (100 if from_version == 'v1' else 1))"))
         assert host.state.gold == 1700
+
+
+def rules_with_method(version: str, result: int) -> str:
+    migrate = "def migrate(old, _): return Game(old.gold * 100) if old.gold.bit_length() else old"
+    return f"VERSION = {version!r}\n" + typed(f"gold: int = 17; def bit_length(self): return {result}", 1, migrate)
+
+
+@pytest.mark.parametrize(("older", "newer"), [("v2", "v3"), ("f3a9c1", "0b7e44")])
+async def test_reverted_deploy_starts_with_a_state_that_the_newer_one_created(
+    game: Game, older: str, newer: str
+) -> None:
+    for version, result in (newer, 2), (older, 1), (older, 1), (newer, 2):
+        await game.start(rules_with_method(version, result))
+        assert (await game.room.load())["gold"] == 17
+
+
+@pytest.mark.parametrize(("version", "is_refused"), [("v2", False), ("f3a9c1", True)])
+async def test_swap_with_a_changed_method_needs_an_older_version(game: Game, version: str, is_refused: bool) -> None:
+    async with game.host(rules_with_method("v3", 2)) as host:
+        await game.swap(host, rules_with_method(version, 1), live=not is_refused)
+        assert host.state.gold == 17
