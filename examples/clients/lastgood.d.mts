@@ -40,7 +40,7 @@ export interface Client {
     options?: { bases?: readonly unknown[] | undefined },
   ): Promise<Map<string, Error>>;
 
-  /** Lists the rooms whose names begin with `prefix`, ordered by name. */
+  /** Lists the rooms whose names begin with `prefix`, ordered by name or by `orderBy`. */
   states<State = any>(prefix?: string, options?: ListOptions): Listing<State>;
 
   /** Returns the state of a room, or a copy of `otherwise` if the room does not exist or has no state.
@@ -63,6 +63,12 @@ export function spaceName(key: string): string;
 /** Reverses `spaceName`. Returns undefined if the name was shortened, or is not the name of any key. */
 export function spaceKey(name: string): string | undefined;
 
+/** A tag that puts values into a condition, so that text stays text whatever it contains. Each placeholder directly follows a
+ * field and an operator, without quotes. After `in`, its value is an array or a Set. Throws `SyntaxError` or `TypeError`. */
+export function condition(strings: TemplateStringsArray, ...values: (Comparable | readonly Comparable[] | ReadonlySet<Comparable>)[]): string;
+
+export type Comparable = string | number | bigint | boolean | null | Date | LongDecimal;
+
 /** The counts are final once the iteration has ended. */
 export interface Listing<State = any> extends AsyncGenerator<Listed<State>, void> {
   /** The number of spaces that were examined. */
@@ -74,10 +80,14 @@ export interface Listing<State = any> extends AsyncGenerator<Listed<State>, void
 }
 
 export interface ListOptions {
-  /** A condition that the states must match, such as `status = "open"`. */
+  /** A condition that the states must match, such as `status = "open"`. Insert values with the tag `condition`. */
   where?: string | undefined;
   /** The part of each state to return, as a JSON pointer such as `/seats`. */
   path?: string | undefined;
+  /** An indexed field to order by, descending if it has a leading `-`. States without the field are omitted. */
+  orderBy?: string | undefined;
+  /** The maximum number of rooms. None of them is listed twice. */
+  limit?: number | undefined;
 }
 
 export interface Listed<State = any> {

@@ -34,6 +34,9 @@ class Listing[T](AsyncGenerator[T]):
     async def athrow(self, *error: Any) -> T:
         return await self._items.athrow(*error)
 
+    async def aclose(self) -> None:
+        await self._items.aclose()  # the inherited method fails if the generator has already ended
+
     def __await__(self) -> Generator[Any, None, list[T]]:
         if self._was_awaited:  # an empty list would look like a valid result
             raise RuntimeError("this listing has already been awaited; call the method again for a new one")
