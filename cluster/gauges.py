@@ -1,5 +1,8 @@
 """The gauges that are read from a node's parts whenever its metrics are requested."""
 
+from collections.abc import Sequence
+
+from lastgood.api.answers import IndexInfo
 from lastgood_server.cluster.consensus.replica import Replica
 from lastgood_server.cluster.sandbox.budget import NODE_BUDGET
 from lastgood_server.cluster.storage.disk_space import DiskMonitor
@@ -52,3 +55,13 @@ def sample_node_gauges(
     metrics.set("disk_sync_running_seconds", disks.syncs.longest_running_s)
     metrics.set("memory_private_bytes", NODE_BUDGET.node_bytes())
     metrics.set("memory_limit_bytes", memory_limit_bytes())
+
+
+def sample_index_gauges(metrics: Metrics, indexes: Sequence[IndexInfo]) -> None:
+    building = [index for index in indexes if not index.ready and index.error is None]
+    metrics.set("indexes", len(indexes))
+    metrics.set("indexes_building", len(building))
+    metrics.set("indexes_failed", sum(index.error is not None for index in indexes))
+    metrics.set("indexes_progress_ratio", min((index.progress for index in building), default=1))
+    metrics.set("indexes_spaces", sum(index.spaces for index in indexes))
+    metrics.set("indexes_memory_bytes", sum(index.memory_bytes for index in indexes))

@@ -1,5 +1,6 @@
 """Handles the requests that create, delete and list indexes."""
 
+import re
 from collections.abc import Sequence
 
 from lastgood.api import answers, requests
@@ -10,6 +11,12 @@ from lastgood_server.cluster.service.reading.barrier import Barrier
 from lastgood_server.cluster.service.writing.writes import WriteHandlers
 from lastgood_server.node.log import commands as ops
 from lastgood_server.node.machine import StateMachine
+
+
+def _check_prefix(prefix: str) -> None:
+    if not re.fullmatch(r"[A-Za-z0-9._:~-]{0,128}", prefix):
+        advice = "use the beginning of the spaces' names, without a wildcard: up to 128 letters, digits and . _ : ~ -"
+        raise ProblemError("bad_request", f"invalid prefix {prefix!r:.80}: {advice}")
 
 
 def canonical_field(text: str) -> str:
@@ -32,10 +39,12 @@ class IndexDeclarationHandlers:
         self._machine = machine
 
     def create_index(self, args: requests.CreateIndex, reply: Reply) -> None:
+        _check_prefix(args.prefix)
         operation = build_log_op(ops.CreateIndexOp, args, fields=[*map(canonical_field, args.fields)])
         self._writes.submit(operation, lambda done: Answer(200, self._describe(args.prefix, done.fields)), reply)
 
     def delete_index(self, args: requests.DeleteIndex, reply: Reply) -> None:
+        _check_prefix(args.prefix)
         field = None if args.field is None else canonical_field(args.field)
         self._writes.submit(build_log_op(ops.DeleteIndexOp, args, field=field), lambda _: Answer(204, None), reply)
 

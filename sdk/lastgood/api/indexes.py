@@ -4,9 +4,8 @@ from typing import Annotated
 
 from msgspec import Meta, Struct
 
-from lastgood.api.operation import END, Accountable, Names, Question, Role, SpacePrefix, operation
+from lastgood.api.operation import Accountable, Question, Role, SpacePrefix, operation
 
-_Prefix = Annotated[str, Meta(pattern=f"^[A-Za-z0-9._:~-]{{0,128}}{END}"), Names.SPACES]
 _Field = Annotated[str, Meta(min_length=1, max_length=256)]
 
 
@@ -25,6 +24,7 @@ class IndexInfo(Struct, frozen=True):
     >>> (index,) = await store.indexes("guild:")
     >>> index.prefix, index.fields
     ('guild:', ['level'])
+    >>> await store.delete_index("guild:")
     """
 
     prefix: str
@@ -44,7 +44,7 @@ class CreateIndex(Accountable, kw_only=True):
     fields: The paths of the fields, such as `rating` or `profile/email`.
     """
 
-    prefix: _Prefix
+    prefix: SpacePrefix
     fields: Annotated[list[_Field], Meta(min_length=1, max_length=64)]
 
 
@@ -56,7 +56,7 @@ class DeleteIndex(Accountable, kw_only=True):
     field: Remove only the field with this path.
     """
 
-    prefix: _Prefix
+    prefix: SpacePrefix
     field: _Field | None = None
 
 
