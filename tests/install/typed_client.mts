@@ -1,5 +1,5 @@
 // Uses every declaration of the JavaScript client. It must pass `tsc --strict`, and then run.
-import { connect, LongDecimal, MissingBase, Outdated, Refused, UnknownOutcome, type Room } from 'lastgood';
+import { condition, connect, LongDecimal, MissingBase, Outdated, Refused, UnknownOutcome, type Room } from 'lastgood';
 
 interface Player { gold: number }
 
@@ -13,7 +13,7 @@ const rooms: Room<Player>[] = [ann];
 const failures: Map<string, Error> = await client.saveBatch(rooms, [{ gold }], { bases: [await ann.load()] });
 await ann.save({ gold }, { base: buyer }).catch((error: unknown) => console.log(error instanceof Outdated, error instanceof MissingBase));
 await ann.put({ gold }).catch((error: Refused) => console.log(error.code));
-for await (const { state, room } of client.states<number>('typed-', { where: 'gold > 0', path: '/gold' })) {
+for await (const { state, room } of client.states<number>('typed-', { where: condition`gold > ${0}`, path: '/gold', orderBy: undefined, limit: 5 })) {
   for await (const { lvc } of room.watch({ signal: new AbortController().signal })) {
     console.log(state, lvc, failures.size, String(new LongDecimal('0.10')));
     break;
