@@ -90,6 +90,8 @@ async def fill(endpoints: list[str]) -> dict[str, Any]:
         await table.put({"bet": 6})
         states["table-1"] = {"now": {"bet": 6}}
 
+        await store.create_index("room-", "gold")
+
         spaces = {}
         for name in ("past", "room-7", "room-8", "room-1029", "table-1"):
             space = await store.space(name)
@@ -103,6 +105,7 @@ async def fill(endpoints: list[str]) -> dict[str, Any]:
         "rooms": SPACES,
         "undo": deleting.undo,
         "epochs": epochs,
+        "indexes": {"room-": ["gold"]},
     }
 
 

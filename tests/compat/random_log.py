@@ -94,7 +94,7 @@ class RandomLog:
             7: [self.write_jointly, self.write_jointly],
             8: [self.put, self.put, self.delete_and_put],
             9: [self.temporary_snapshots, self.choose_baseline, self.add_during_update],
-            14: [self.rollback_one_key],
+            14: [self.rollback_one_key, self.change_index],
         }  # fmt: skip
 
     def fill(self, entries: int) -> Replay:
@@ -442,6 +442,12 @@ class RandomLog:
         index = max(1, self.registry.kv.meta.newest - self.rng.randrange(10))
         key = self.rng.choice(("k", *sorted(self.registry.kv.rows)))
         return self.rng.choice((ops.RollbackKeyOp, ops.UndoKeyOp))(key, index, self.caller())
+
+    def change_index(self) -> ops.LogOperation:
+        prefix, fields = self.rng.choice(PREFIXES), self.rng.sample("abcdefghijk", self.rng.randint(1, 6))
+        if self.maybe(True, 0.6):
+            return ops.CreateIndexOp(prefix, fields, self.caller())
+        return ops.DeleteIndexOp(prefix, self.maybe(fields[0]), self.caller())
 
     # ------------------------------------------------------------ operations of level 5
 

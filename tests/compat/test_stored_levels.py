@@ -46,6 +46,7 @@ async def go_on(endpoints: list[str], facts: dict[str, Any]) -> None:
             return [(await (await store.space(name)).load())["gold"] for name in names]
 
         assert {one.name: one.epoch async for one in store.spaces(prefix="rewound-")} == facts.get("epochs", {})
+        assert {index.prefix: index.fields for index in await store.indexes()} == facts.get("indexes", {})
         if "undo" in facts:
             assert (await store.rollback(to=facts["undo"])).lost == []
             assert await store.get("match-2") == {"score": 2}

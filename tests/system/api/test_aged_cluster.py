@@ -146,6 +146,13 @@ SLOW_CASES: Final = {
         Case(f"GET {ROOM}/state/diff?from={{then}}"),
         Case(f"GET {ROOM}/state/log?path=/gold"),
         Case("GET states?prefix=room-&where=gold%3C0"),
+        Case("POST indexes", {"prefix": "{group}", "fields": ["gold"]}),
+        Case("GET indexes"),
+        Case(
+            "DELETE indexes?prefix={group}",
+            status=204,
+            setup=(Case("POST indexes", {"prefix": "{group}", "fields": ["gold"]}),),
+        ),
         Case("GET changes/fields?prefix=room-&since={then}"),
         Case(f"POST {ROOM}/sql", {"query": "select 1"}, status=415),
         Case(f"POST {ROOM}/snapshots", {"label": "later"}, 1, 201),

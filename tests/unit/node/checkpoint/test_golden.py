@@ -28,6 +28,7 @@ from lastgood_server.node.log.commands import (
     UNCOMPRESSED_MARKER,
     AbortUpdateOp,
     Authored,
+    CreateIndexOp,
     CreateSpaceOp,
     DeleteSpaceOp,
     Key,
@@ -109,6 +110,7 @@ def test_level_1_rows_match_golden_file(tmp_path):
         "author_use",
         "clock",
         "forgotten_label",
+        "index",
         "update_tenant",
         "kv",
         "kv_author",
@@ -251,6 +253,14 @@ def test_tenants_of_keys_and_updates_match_golden_file(tmp_path):
     assert node.machine.registry.updates.overflow.forgotten_labels.rows == {"v2": 2}
     rows = listing(node, ("key", "update_tenant", "forgotten_label"))
     assert_golden(GOLDEN.parent / "checkpoint-tenants.txt", rows, level=TENANT_SHARES)
+
+
+def test_index_declarations_match_golden_file(tmp_path):
+    node = DurableNode(str(tmp_path / "n"), [], level=14)
+    node.apply(CreateIndexOp("match:", ["status", "host/name"], Key("k", b"f" * 16)), now_ms=1_000)
+    node.apply(CreateIndexOp("", ["gold"]), now_ms=1_000)
+    node.checkpoint()
+    assert_golden(GOLDEN.parent / "checkpoint-indexes.txt", listing(node, ("index", "key")), level=14)
 
 
 def test_retired_fences_match_golden_file(tmp_path, monkeypatch):

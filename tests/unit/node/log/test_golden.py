@@ -23,9 +23,11 @@ from lastgood_server.node.log.commands import (
     BulkSnapshotOp,
     Configure,
     ConfirmUpdateOp,
+    CreateIndexOp,
     CreateSpaceOp,
     CreatingTx,
     DeleteCopyOp,
+    DeleteIndexOp,
     DeleteSnapshotOp,
     DeleteSpaceOp,
     DeleteUnchangedOp,
@@ -322,6 +324,17 @@ def test_encoding_of_single_key_rollbacks_and_of_the_full_disk_flag_is_stable():
     raw = encode_command(operations, stamp_ms=1, wall_ms=2, is_disk_full=True)
     assert_golden(GOLDEN / "command-kv-key.bin", raw, level=14)
     assert (decode_command(raw).operations, decode_command(raw).is_disk_full) == (operations, True)
+
+
+def test_encoding_of_index_declarations_is_stable():
+    operations = [
+        CreateIndexOp("match:", ["status", "host/name"], WithCaller("ci")),
+        DeleteIndexOp("match:", "status"),
+        DeleteIndexOp(""),
+    ]
+    raw = encode_command(operations, stamp_ms=1, wall_ms=2)
+    assert_golden(GOLDEN / "command-indexes.bin", raw, level=14)
+    assert decode_command(raw).operations == operations
 
 
 def test_caller_encoding_is_stable():
