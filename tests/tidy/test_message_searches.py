@@ -59,7 +59,7 @@ EXCEPTIONS = {
         "cluster/consensus/frames.py:*",
         "cluster/consensus/guard.py:check_source",
         "cluster/consensus/replication.py:*",
-        "cluster/sandbox/where.py:_parse_comparison",
+        "cluster/sandbox/where.py:_compare_with_token",
         "cluster/ui/event-stream.js:message.split(",
         "cluster/ui/warnings.js:.replace(/^lastgood ",
         "sdk/lastgood/client/repair/caveats.py:_describe_type_changes",

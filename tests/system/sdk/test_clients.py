@@ -6,7 +6,6 @@ import itertools
 import json
 import os
 import random
-import shutil
 import signal
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
@@ -23,7 +22,7 @@ from lastgood_server.tools.cli.main import cli
 from lastgood_server.tools.local import LocalCluster, free_ports
 from lastgood_server.tools.local_config import HOST
 from tests.compat.releases import LAST, RECORDS
-from tests.go_toolchain import GO_VERSION, require_go
+from tests.system.client_programs import DRIVERS, GO, JAVASCRIPT, TODAY, build
 from tests.system.contract_client import Client, Reply
 from tests.system.proxies import Meddler, nginx
 from tests.system.sdk.save_rules_model import run_random_programs
@@ -32,9 +31,6 @@ from tests.waiting import until
 
 pytestmark = pytest.mark.cluster
 NODES = 3
-DRIVERS = Path(__file__).parents[1] / "clients"
-ROOT = Path(__file__).resolve().parents[3]
-GO, JAVASCRIPT = TODAY = [ROOT / "examples/clients/lastgood.go", ROOT / "examples/clients/lastgood.mjs"]
 # People have copied the released ones, so these must keep working unchanged. Equal files run once.
 COPIES = [RECORDS[LAST] / "clients" / client.name for client in TODAY]
 CLIENTS = list({path.read_bytes(): path for path in (*COPIES, *TODAY)}.values())
@@ -50,25 +46,6 @@ def client_id(path: Path) -> str:
 
 def clients(*paths: Path):
     return pytest.mark.parametrize("command", paths, indirect=True, ids=client_id)
-
-
-def build(client: Path, source: str, tmp_path: Path) -> list:
-    """Returns the command that runs a program with this source and client."""
-    if client.suffix == GO.suffix:
-        require_go()
-    elif shutil.which("node") is None:
-        pytest.skip("node is not on the PATH")
-    (tmp_path / f"driver{client.suffix}").write_text(source, encoding="utf-8")
-    if client.suffix == JAVASCRIPT.suffix:
-        shutil.copy(client, tmp_path)
-        return ["node", tmp_path / "driver.mjs"]
-    (tmp_path / "lastgood").mkdir()
-    shutil.copy(client, tmp_path / "lastgood")
-    (tmp_path / "go.mod").write_text(f"module driver\n\ngo {GO_VERSION}\n")
-    # The user's build cache is kept, because compiling the standard library takes a minute.
-    settings = {"GOPATH": str(tmp_path / "path"), "GOFLAGS": "-buildvcs=false"}
-    subprocess.run(["go", "build", "-o", "driver"], cwd=tmp_path, env=os.environ | settings, check=True)
-    return [tmp_path / "driver"]
 
 
 @pytest.fixture(scope="module")
