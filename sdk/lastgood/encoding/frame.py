@@ -27,6 +27,9 @@ VERSION_MAX: Final = 0xFFFF_FFFF
 MEMENTO_BYTES_MAX: Final = 64 * 1024 * 1024 - 4096
 """The largest memento that fits into one transaction together with a label."""
 _HEADER_CRC_OFFSET: Final = FIXED_HEADER_BYTES - 4
+_PLAIN_WITH_SCHEMA_CODE: Final = 7
+"""Is stored for `Kind.PLAIN` with a fingerprint, so that release 0.13.0 refuses the state. Given the usual code, its
+repairs would write a JSON payload, and its `change` would drop the version."""
 
 type Crc32 = Callable[..., int]  # a function that is compatible with `zlib.crc32`
 
@@ -100,7 +103,7 @@ class Memento(msgspec.Struct, frozen=True, kw_only=True):
         _, _, kind_code, _, version, reads_from, _, fingerprint, _, _ = FIXED_HEADER.unpack_from(header)
         try:
             return cls(
-                kind=Kind(kind_code),
+                kind=Kind.PLAIN if kind_code == _PLAIN_WITH_SCHEMA_CODE else Kind(kind_code),
                 schema=header[FIXED_HEADER_BYTES:].decode(),
                 version=version,
                 fingerprint=fingerprint,
@@ -133,7 +136,8 @@ def encode_memento_header(memento: Memento, crc_of: Crc32 = crc32) -> bytes:
     """Returns the bytes of a memento before its payload."""
     name = memento.schema.encode()
     payload = memento.payload
-    fields = (memento.kind, len(name), memento.version, memento.reads_from, len(payload), memento.fingerprint)
+    kind_code = _PLAIN_WITH_SCHEMA_CODE if memento.kind is Kind.PLAIN and any(memento.fingerprint) else memento.kind
+    fields = (kind_code, len(name), memento.version, memento.reads_from, len(payload), memento.fingerprint)
     header: bytes = FIXED_HEADER.pack(MAGIC, FORMAT, *fields, crc_of(payload, crc_of(name)), 0)[:_HEADER_CRC_OFFSET]
     return b"".join((header, crc32(header).to_bytes(4, "big"), name))
 

@@ -6,7 +6,7 @@ zone to UTC. The *stable form* of a value is plain data with sorted lists in pla
 
 import dataclasses
 from collections.abc import Callable, Collection, Iterable, Iterator
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime, timedelta, timezone
 from enum import Enum
 from functools import lru_cache
 from gc import get_referents
@@ -103,6 +103,12 @@ def are_naive_or_utc(times: Iterable[datetime]) -> bool:
     return utc_count == len(zones) or utc_count + zones.count(None) == len(zones)
 
 
+def _has_named_zone(time: datetime) -> bool:
+    """A process that cannot look up a stored zone gives its name to a fixed offset."""
+    zone = time.tzinfo
+    return isinstance(zone, ZoneInfo) or (type(zone) is timezone and "/" in zone.tzname(None))
+
+
 def find_unstable_types(values: list[Any], types: frozenset[type] = UNSTABLE_TYPES) -> set[type]:
     """Returns those of `types` of which there are unstable instances within `values`, which must have no cycles.
 
@@ -118,7 +124,7 @@ def find_unstable_types(values: list[Any], types: frozenset[type] = UNSTABLE_TYP
             if cls is datetime:
                 if not are_naive_or_utc(items):
                     unstable_types.add(datetime)
-                    if ZoneInfo in types and any(isinstance(time.tzinfo, ZoneInfo) for time in items):
+                    if ZoneInfo in types and any(map(_has_named_zone, items)):
                         unstable_types.add(ZoneInfo)
             elif cls is dict or cls in COLLECTION_TYPES:
                 if cls in (set, frozenset) and max(map(len, items)) > 1:

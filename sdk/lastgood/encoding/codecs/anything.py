@@ -27,7 +27,7 @@ from lastgood.encoding.classes.defaults import DefaultsFiller
 from lastgood.encoding.classes.fingerprints import fingerprint
 from lastgood.encoding.classes.mirrors import has_fields, is_model
 from lastgood.encoding.classes.renames import FieldRenamer
-from lastgood.encoding.classes.stable_forms import find_unstable_types, to_stable_form
+from lastgood.encoding.classes.stable_forms import find_unstable_types, has_named_zones, to_stable_form
 from lastgood.encoding.codecs.plain import NO_SCHEMA, pack_plain, unpack_plain
 from lastgood.encoding.codecs.protobuf import ProtobufCodec
 from lastgood.encoding.codecs.structs import Codec, StructCodec, encode_payload, newest_codec_versions
@@ -63,7 +63,7 @@ def pack_anything(value: Any, deferred_checks: DeferredChecks | None = None) -> 
     if has_fields(cls) or hasattr(cls, "DESCRIPTOR"):
         codec = _codec_of(cls)
         return (
-            codec.pack_soon(value, deferred_checks, may_be_plain=True)
+            codec.pack_soon(value, deferred_checks, is_implicit=True)
             if isinstance(codec, StructCodec)
             else codec.pack(value)
         )
@@ -163,11 +163,15 @@ def repack_with_schema(memento: Memento, state: Any) -> Memento:
         if memento.kind is Kind.JSON and long_number is not None:
             raise Unsavable(f"the state would contain a type that JSON lacks, so {long_number!r:.80} would be rounded")
     has_schema = memento.fingerprint != NO_SCHEMA or memento.schema == ARRAY_SCHEMA
-    format_module = msgspec.json if has_schema and memento.kind is not Kind.STRUCT else msgspec.msgpack
+    needs_json = memento.kind is Kind.JSON and any(map(exact.exceeds_float_precision, numbers))
+    may_have_zones = has_schema and not needs_json and depth <= DEPTH_MAX
+    is_plain = not has_schema or memento.kind is Kind.PLAIN or (may_have_zones and has_named_zones(state))
+    format_module = msgspec.msgpack if is_plain or memento.kind is Kind.STRUCT else msgspec.json
     if numbers:
         state = exact.convert_numbers(state, exact.as_raw if format_module is msgspec.json else float)
-    if not has_schema:
-        return pack_plain(state, memento.schema, exact=True)
+    if is_plain:
+        plain = pack_plain(state, memento.schema, exact=True)
+        return msgspec.structs.replace(memento, kind=Kind.PLAIN, payload=plain.payload) if has_schema else plain
     with explain_encoding_errors(state, memento.schema):
         if find_unstable_types([state]):
             state = to_stable_form(state)
@@ -175,7 +179,7 @@ def repack_with_schema(memento: Memento, state: Any) -> Memento:
 
 
 def pack_with_offsets(state: Any) -> Memento:
-    """Packs a dataclass or Struct as a codec of version 1 does, so that its times keep only their UTC offsets."""
+    """Packs a dataclass or Struct as a codec of version 1 does, which stores a time with a fixed offset as text."""
     cls: Any = type(state)
     return _codec_of(cls).pack(state)
 

@@ -96,9 +96,12 @@ def _encode_with_object_keys(value: Any, name: str, reject: Converter) -> bytes:
 
 
 def unpack_plain(payload: bytes | memoryview, type: Any = Any, dec_hook: Any = None) -> Any:
-    """Decodes a value, and converts it to `type`. Raises MsgspecError or ValueError."""
+    """Decodes a value, and converts it to `type`. Raises MsgspecError or ValueError.
+
+    Keys may be strings in place of their declared types, because the state may once have been JSON.
+    """
     value = msgspec.msgpack.decode(payload, ext_hook=_decode_extension)
-    return value if type is Any else msgspec.convert(value, type=type, dec_hook=dec_hook)
+    return value if type is Any else msgspec.convert(value, type=type, dec_hook=dec_hook, str_keys=True)
 
 
 def _is_object(cls: type) -> bool:
@@ -250,10 +253,10 @@ def _mark_tuples(member: Any) -> Any:
     return _TupleMember(member) if type(member) is list else member
 
 
-def encode_with_zones(value: Any, name: str) -> bytes:
+def encode_with_zones(value: Any, name: str, enc_hook: Converter | None = None) -> bytes:
     """Encodes an object as its class would be encoded, but with extensions for the times that have zones."""
     with explain_encoding_errors(value, name) as reject:
-        return _encode_object(value, reject)
+        return _encode_object(value, enc_hook or reject)
 
 
 def _encode_object(value: Any, reject: Converter) -> bytes:
@@ -264,7 +267,7 @@ def _encode_object(value: Any, reject: Converter) -> bytes:
         return _with_extensions(item.time, reject, True) if type(item) is _ZonedTime else reject(item)
 
     cls: Any = type(value)
-    convert_member = _mark_tuples if declares_untyped_members(cls) else None
+    convert_member = _mark_tuples if not _is_object(cls) or declares_untyped_members(cls) else None
     return msgspec.msgpack.encode(to_stable_form(value, _ZonedTime, convert_member), enc_hook=to_extension)
 
 

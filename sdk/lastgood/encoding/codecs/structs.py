@@ -38,7 +38,9 @@ from lastgood.encoding.classes.stable_forms import (
     UNSTABLE_TYPES,
     declared_unstable_types,
     find_unstable_types,
+    has_named_zones,
     may_have_timestamps,
+    nodes_within,
     to_stable_form,
 )
 from lastgood.encoding.codecs.plain import NO_SCHEMA, encode_with_zones, unpack_plain
@@ -228,7 +230,10 @@ class _TypedCodec[S](VersionedCodec):
         self._defaults = DefaultsFiller(root)
         declared_types = declared_unstable_types(root)
         self._declares_sets = set in declared_types
-        self._may_convert_to_utc = datetime in declared_types and self._kind is Kind.STRUCT
+        if self._kind is Kind.STRUCT:
+            self._can_hold_times = datetime in declared_types
+        else:  # a time within `Any` would be loaded from JSON as a string, so it is refused
+            self._can_hold_times = msgspec.inspect.DateTimeType in map(type, nodes_within(root))
         self._requires_exact_class = isinstance(kind, type)
         self._decode = self._format.Decoder(self._mirror.saved_type).decode
         self._proof: RoundTripProof | None = None
@@ -258,12 +263,12 @@ class _TypedCodec[S](VersionedCodec):
         """
         return self.pack_soon(state, None)
 
-    def pack_soon(self, state: S, later: DeferredChecks | None, *, may_be_plain: bool = False) -> Memento:
+    def pack_soon(self, state: S, later: DeferredChecks | None, *, is_implicit: bool = False) -> Memento:
         """Like `pack`, but appends the slow check of a large state to `later` instead of running it.
 
-        The memento is then valid only if that check yields True. With `may_be_plain`, a state that has times with
-        zones is stored as plain values. Only that encoding keeps the name of a zone, but the codecs of release 0.13.0
-        cannot read it.
+        The memento is then valid only if that check yields True. A state with a named zone is stored as plain values,
+        the only encoding that keeps the name. `is_implicit` says that the program has passed no codec. Such a state
+        then has no fingerprint, so that release 0.13.0 can load it with its class.
         """
         if self._requires_exact_class and type(state) is not self.kind:
             raise Unsavable(f"{self.name} must be a {self.kind.__name__}, got {type(state).__qualname__}")
@@ -284,12 +289,14 @@ class _TypedCodec[S](VersionedCodec):
                 is_proven = True
             else:
                 is_proven = any(proof_steps)
-        may_have_zones = not is_proven and self._may_convert_to_utc and may_have_timestamps(payload)
+        is_json = self._kind is Kind.JSON
+        may_have_zones = not is_proven and self._can_hold_times and (is_json or may_have_timestamps(payload))
         if may_have_zones or self._declares_sets:
             unstable_types = find_unstable_types([saved_state], UNSTABLE_TYPES if may_have_zones else ONLY_SETS)
-            if may_be_plain and datetime in unstable_types and (memento := self._pack_with_zones(saved_state)):
-                return memento
-            if unstable_types:
+            has_zones = datetime in unstable_types and (is_implicit or has_named_zones(saved_state))
+            if has_zones and (memento := self._pack_with_zones(saved_state)):
+                return replace(memento, fingerprint=NO_SCHEMA) if is_implicit else memento
+            if set in unstable_types or (unstable_types and not is_json):
                 with explain_encoding_errors(saved_state, self.name):
                     payload = self._format.encode(to_stable_form(saved_state))
         if self._checked and not is_proven:
@@ -303,11 +310,12 @@ class _TypedCodec[S](VersionedCodec):
             self._check_round_trip(saved_state, payload, Kind.PLAIN)
         except Unsavable:
             return None
-        return Memento(kind=Kind.PLAIN, schema=self.name, version=1, fingerprint=NO_SCHEMA, payload=payload)
+        return replace(self._memento(payload), kind=Kind.PLAIN)
 
     def is_plain_form(self, memento: Memento) -> bool:
         """Returns whether a memento holds this codec's class as plain values; see `pack_soon`."""
-        return memento.kind is Kind.PLAIN and self._kind is Kind.STRUCT and memento.schema == self.name
+        is_from_class = self._kind is Kind.STRUCT and memento.schema == self.name
+        return memento.kind is Kind.PLAIN and (memento.fingerprint != NO_SCHEMA or is_from_class)
 
     def _check_round_trip(self, saved_state: Any, payload: bytes, kind: Kind | None = None) -> None:
         """Decodes `payload`, and raises Unsavable if the result differs from `saved_state`."""
@@ -332,18 +340,20 @@ class _TypedCodec[S](VersionedCodec):
     def unpack(self, memento: Memento) -> S:
         """Decodes a new state. Raises DamagedMemento, or Incompatible with the field and the versions."""
         is_plain = self.is_plain_form(memento)
-        self._check_readable(replace(memento, kind=self._kind, fingerprint=self._fingerprint) if is_plain else memento)
+        lacks_fingerprint = is_plain and memento.fingerprint == NO_SCHEMA
+        digest = self._fingerprint if lacks_fingerprint else memento.fingerprint
+        self._check_readable(replace(memento, kind=self._kind, fingerprint=digest) if is_plain else memento)
+        # A newer version may have reused an old name for another field.
+        on_two_names = None if memento.version > self.version else report_two_names
         try:
             if is_plain:
                 plain_data = unpack_plain(memento.payload)
-                plain_data = self._renames(plain_data, report_two_names) if self._renames else plain_data
-                saved_state = msgspec.convert(plain_data, self._mirror.saved_type)
-                # The plain form has no fingerprint, because release 0.13.0 would then rewrite it as JSON.
-                if memento.version == self.version and (field := find_unstored_field(saved_state, plain_data)):
+                plain_data = self._renames(plain_data, on_two_names) if self._renames else plain_data
+                saved_state = msgspec.convert(plain_data, self._mirror.saved_type, str_keys=True)
+                may_have_other_fields = lacks_fingerprint and memento.version == self.version
+                if may_have_other_fields and (field := find_unstored_field(saved_state, plain_data)):
                     raise self._other_fields_error(f"the memento lacks {field}")
             elif self._renames and self._may_have_old_names(memento):
-                # A newer version may have reused an old name for another field.
-                on_two_names = None if memento.version > self.version else report_two_names
                 plain_data = self._renames(self._format.decode(memento.payload), on_two_names)
                 saved_state = self._decode(self._format.encode(plain_data))
             else:
@@ -402,6 +412,8 @@ class StructCodec[S](_TypedCodec[S]):
 
 class JsonCodec[S](_TypedCodec[S]):
     """Saves as StructCodec does, but in JSON: larger and slower, readable by any tool. Refuses NaN, infinity and bytes.
+
+    JSON cannot hold the zone of a time, so a state that has a `ZoneInfo` is stored as msgpack.
 
     >>> codec = lastgood.JsonCodec(dict[str, int], name="scores", version=1)
     >>> bytes(codec.pack({"ann": 3}).payload)

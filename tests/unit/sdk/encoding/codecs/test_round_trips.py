@@ -24,7 +24,8 @@ from lastgood import Incompatible, JsonCodec, StructCodec, Unsavable
 from lastgood.encoding.codecs.anything import pack_anything, repack_with_schema, unpack_anything
 from lastgood.encoding.codecs.copies import copy_state
 from lastgood.encoding.codecs.stored_shape import decode_as_saved
-from lastgood.encoding.frame import Kind
+from lastgood.encoding.frame import Kind, Memento
+from lastgood.hotswap.migrations import from_plain, to_plain
 from tests.unit.sdk.encoding.preserving.attempts import as_json, change, schema_of
 
 BERLIN = ZoneInfo("Europe/Berlin")
@@ -62,16 +63,17 @@ UNUSUAL_VALUES: dict[Any, st.SearchStrategy[Any]] = {
     ),
 }
 FORMS = ["dict", "dataclass", "Struct", "model", "StructCodec", "JsonCodec"]
+STEP_FORMS = ["migration step with StructCodec", "migration step with JsonCodec"]
 
 
-def behaviour(value: Any, *, has_zone_names: bool) -> Any:
+def behaviour(value: Any) -> Any:
     """Returns what a program can observe, including what `==` ignores."""
     if isinstance(value, datetime):
-        return value.isoformat(), getattr(value.tzinfo, "key", None) if has_zone_names else None
+        return value.isoformat(), getattr(value.tzinfo, "key", None)
     if isinstance(value, dict):
-        return dict, behaviour([[*item] for item in value.items()], has_zone_names=has_zone_names)
+        return dict, behaviour([[*item] for item in value.items()])
     if isinstance(value, list | tuple | set | frozenset):
-        items = [behaviour(item, has_zone_names=has_zone_names) for item in value]
+        items = [behaviour(item) for item in value]
         return type(value), sorted(items, key=repr) if isinstance(value, set | frozenset) else items
     return repr(value)
 
@@ -87,15 +89,17 @@ def round_trip_in(form: str, declared_type: Any):
         cls = (msgspec.defstruct if form == "Struct" else dataclasses.make_dataclass)("State", fields)
     if form == "dataclass in a list":
         return lambda value: unpack_anything(pack_anything([cls(value)]), list[cls])[0].value
+    if form.startswith("migration step"):
+        codec = (JsonCodec if "JsonCodec" in form else StructCodec)(cls, version=2)
+        return lambda value: from_plain(to_plain(cls(value), codec), codec).value
     if form.endswith("Codec"):
         codec = (JsonCodec if form == "JsonCodec" else StructCodec)(cls, version=1)
-        return lambda value: codec.unpack(codec.pack(cls(value))).value
+        return lambda value: codec.unpack(Memento.from_bytes(bytes(codec.pack(cls(value))))).value
     return lambda value: unpack_anything(pack_anything(cls(value=value)), cls).value
 
 
 def check_round_trips(form: str, values_by_type: dict[Any, Any], *accepted_errors: type[Exception]) -> None:
     round_trips = {declared_type: round_trip_in(form, declared_type) for declared_type in values_by_type}
-    has_zone_names = not form.endswith("Codec")  # a codec keeps the UTC offset
 
     @settings(max_examples=150, deadline=None)
     @given(st.one_of(st.tuples(st.just(declared_type), values) for declared_type, values in values_by_type.items()))
@@ -103,12 +107,12 @@ def check_round_trips(form: str, values_by_type: dict[Any, Any], *accepted_error
         declared_type, value = example
         with suppress(*accepted_errors):
             loaded = round_trips[declared_type](value)
-            assert behaviour(loaded, has_zone_names=has_zone_names) == behaviour(value, has_zone_names=has_zone_names)
+            assert behaviour(loaded) == behaviour(value)
 
     check()
 
 
-@pytest.mark.parametrize("form", [*FORMS, "dataclass in a list"])
+@pytest.mark.parametrize("form", [*FORMS, *STEP_FORMS, "dataclass in a list"])
 def test_ordinary_value_loads_as_it_was_saved(form: str) -> None:
     check_round_trips(form, ORDINARY_VALUES)
 
@@ -150,13 +154,56 @@ def test_change_keeps_the_zones_of_new_and_untouched_times(undeclared: dict[str,
 
 @pytest.mark.parametrize("codec_class", [StructCodec, JsonCodec])
 @pytest.mark.parametrize("uses_codec", [False, True])
-def test_state_of_a_codec_keeps_its_schema_and_the_offsets(codec_class: Any, uses_codec: bool) -> None:
+def test_state_of_a_codec_keeps_its_schema_and_the_zones(codec_class: Any, uses_codec: bool) -> None:
     codec = codec_class(Player, version=2)
     stored = change(codec.pack(Player(0, datetime(2027, 1, 1))), None, lambda data: data.update(pet="cat"))
     kind = codec if uses_codec else Player
     stored = change(change(stored, kind, pay_reward), kind, earn)
-    assert (stored.kind, stored.version) == (codec._kind, 2)
-    assert codec.unpack(stored).last_reward.isoformat() == REWARD_TIME.isoformat()
+    assert (stored.version, stored.fingerprint) == (2, codec._fingerprint)
+    assert codec.unpack(stored).last_reward.tzinfo is BERLIN and unpack_anything(stored)["pet"] == "cat"
+
+
+@pytest.mark.parametrize("codec_class", [StructCodec, JsonCodec])
+def test_codec_changes_its_encoding_only_while_the_state_has_a_named_zone(codec_class: Any) -> None:
+    codec = codec_class(Player, version=2, readable_from=2)
+    with_offset = codec.pack(Player(0, datetime.fromisoformat(REWARD_TIME.isoformat())))
+    with_zone = change(with_offset, codec, pay_reward)
+    assert with_offset.kind is codec._kind and schema_of(with_zone) == (Kind.PLAIN, *schema_of(with_offset)[1:])
+    in_utc = change(with_zone, codec, lambda player: setattr(player, "last_reward", REWARD_TIME.astimezone(UTC)))
+    assert schema_of(in_utc) == schema_of(with_offset)
+    with pytest.raises(Incompatible, match="to be read by version 2"):
+        codec_class(Player, version=1).unpack(with_zone)
+    with pytest.raises(Incompatible, match="their fields differ"):
+        codec_class(dataclasses.make_dataclass("Player", [("gold", int)]), version=2).unpack(with_zone)
+
+
+@pytest.mark.parametrize("codec_class", [StructCodec, JsonCodec])
+def test_older_codec_keeps_the_zone_of_an_undeclared_time(codec_class: Any) -> None:
+    older = codec_class(dataclasses.make_dataclass("Player", [("gold", int)]), version=1)
+    newer = codec_class(Player, version=2)
+    for kind in older, older.kind:
+        stored = change(newer.pack(Player(0, REWARD_TIME, BADGES)), kind, earn)
+        assert stored.version == 2 and newer.unpack(stored) == Player(1, REWARD_TIME, BADGES)
+        assert newer.unpack(stored).last_reward.tzinfo is BERLIN
+
+
+@pytest.mark.parametrize("codec_class", [StructCodec, JsonCodec])
+def test_first_zone_leaves_the_other_values_of_a_codec_readable(codec_class: Any) -> None:
+    board = dataclasses.make_dataclass("Board", [("prices", dict[int, Decimal]), ("at", datetime | None)])
+    codec = codec_class(board, version=2)
+    stored = codec.pack(board({7: Decimal("1.10")}, None))
+    for changed in (
+        change(stored, None, lambda data: data.update(at=REWARD_TIME)),
+        repack_with_schema(stored, unpack_anything(stored) | {"at": REWARD_TIME}),
+    ):
+        for loaded in codec.unpack(changed), unpack_anything(changed, board), decode_as_saved(changed, codec):
+            assert behaviour(vars(loaded)) == behaviour({"prices": {7: Decimal("1.10")}, "at": REWARD_TIME})
+
+
+def test_codec_of_a_list_keeps_zones_and_the_tuples_in_sets() -> None:
+    codec = StructCodec(list[tuple[set, datetime]], name="moves", version=1)
+    moves = [({(1, 2), (3, 4)}, REWARD_TIME)]
+    assert behaviour(codec.unpack(codec.pack(moves))) == behaviour(moves)
 
 
 @pytest.mark.parametrize("first_time", [REWARD_TIME, datetime(2027, 1, 1, tzinfo=UTC)], ids=["zoned", "utc"])
@@ -165,9 +212,8 @@ def test_change_without_the_codec_keeps_the_schema_of_version_1(first_time: date
     codec = StructCodec(Player, version=1)
     stored = codec.pack(Player(0, first_time))
     changed = change(stored, kind, function)
-    assert schema_of(changed) == schema_of(stored)
-    expected = first_time if function is earn else REWARD_TIME
-    assert codec.unpack(changed).last_reward.isoformat() == expected.isoformat()
+    assert schema_of(changed)[1:] == schema_of(stored)[1:]
+    assert behaviour(codec.unpack(changed).last_reward) == behaviour(first_time if function is earn else REWARD_TIME)
 
 
 @pytest.mark.parametrize("undeclared", [{}, {"pet": "cat"}])
@@ -189,8 +235,11 @@ def test_change_never_turns_a_time_within_any_into_text() -> None:
         event.details["at"] = REWARD_TIME
 
     assert unpack_anything(change(pack_anything(Event({})), Event, add_time), Event).details["at"].tzinfo is BERLIN
+    codec = StructCodec(Event, version=2)
+    assert codec.unpack(change(codec.pack(Event({})), Event, add_time)).details["at"].tzinfo is BERLIN
+    with_offset = datetime.fromisoformat(REWARD_TIME.isoformat())
     with pytest.raises(Unsavable, match="UTC"):
-        change(StructCodec(Event, version=2).pack(Event({})), Event, add_time)
+        change(codec.pack(Event({})), Event, lambda event: event.details.update(at=with_offset))
 
 
 class PlayerModel(pydantic.BaseModel):
@@ -243,9 +292,9 @@ def test_signaling_nan_is_saved(codec_class: Any) -> None:
     assert codec.unpack(codec.pack(wallet(Decimal("sNaN"), None))).gold.is_snan()
 
 
-def test_time_that_a_node_writes_into_a_typed_state_keeps_its_offset() -> None:
+def test_time_that_a_node_writes_into_a_typed_state_keeps_its_zone() -> None:
     stored = repack_with_schema(pack_anything(Player(0, datetime(2027, 1, 1))), {"gold": 1, "last_reward": REWARD_TIME})
-    assert unpack_anything(stored, Player).last_reward.isoformat() == REWARD_TIME.isoformat()
+    assert behaviour(unpack_anything(stored, Player).last_reward) == behaviour(REWARD_TIME)
 
 
 @pytest.mark.parametrize("version", [1, 2])
@@ -392,8 +441,7 @@ def test_default_that_cannot_be_copied_is_refused_unless_a_class_may_exclude_it(
 def test_tuples_in_a_set_without_a_member_type_load_as_tuples(form: str, set_type: Any, time: datetime) -> None:
     value = (set_type({(1, 2), (3, (4, "a"))}), time)
     loaded = round_trip_in(form, tuple[set_type, datetime])(value)
-    has_zone_names = form != "StructCodec"
-    assert behaviour(loaded, has_zone_names=has_zone_names) == behaviour(value, has_zone_names=has_zone_names)
+    assert behaviour(loaded) == behaviour(value)
 
 
 @pytest.mark.parametrize("undeclared", [{}, {"pet": "cat"}], ids=["declared", "undeclared"])
