@@ -4,7 +4,7 @@ very many spaces, `… service` the same on three nodes, `… soak` an hour unde
 rooms that come and go, `… past` reads of old changes, `… backups` backups of many rooms, `… history_copy` the copy
 of an archive to a new member, `… batches` batch saves and listings, `… live_rollback` a rollback of busy rooms,
 `… cluster_save` saves of a whole cluster, `… incident` the repair of 10,000 live rooms, `… memory` the memory
-of a node, `… disk_writes` the bytes that it writes per save."""
+of a node, `… disk_writes` the bytes that it writes per save, `… indexes` indexes beside PostgreSQL."""
 
 import sys
 from importlib import import_module
@@ -38,6 +38,7 @@ ASKED_FOR = {
     "live_rollback": "benchmarks.rollbacks.live_rollback",
     "rooms": "benchmarks.states.rooms",
     "batches": "benchmarks.states.batches",
+    "indexes": "benchmarks.states.indexes",
     "past": "benchmarks.history.past",
     "archive_sizes": "benchmarks.history.archive_sizes",
     "history_copy": "benchmarks.history.history_copy",

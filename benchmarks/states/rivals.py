@@ -77,7 +77,7 @@ async def _measure(
     for _ in range(report.runs):
         gc.freeze()
         log_before_bytes = await store.log_bytes()
-        servers_before_s = sum(map(_cpu_s, store.pids))
+        servers_before_s = sum(map(cpu_s, store.pids))
         client_before_s = time.process_time()
         throughput, latencies_s = await timed(duration_s, CLIENTS, operation)
         count = len(latencies_s)
@@ -91,15 +91,15 @@ async def _measure(
             else:
                 report.note(f"{name}: the log was truncated during this run, so its growth is unknown")
             await store.finish_deferred_work()
-        figures["server_cpu_time", "us"].append(1e6 * (sum(map(_cpu_s, store.pids)) - servers_before_s) / count)
+        figures["server_cpu_time", "us"].append(1e6 * (sum(map(cpu_s, store.pids)) - servers_before_s) / count)
     for (figure, unit), values in figures.items():
         report.add(f"{name}_{figure}", values, unit)
 
 
-def _cpu_s(pid: int) -> float:
+def cpu_s(pid: int) -> float:
     """Returns the CPU time of a process and its descendants, including those that have ended."""
     with suppress(FileNotFoundError, ProcessLookupError):
         ticks = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[11:15]
         children = " ".join(path.read_text() for path in Path(f"/proc/{pid}/task").glob("*/children")).split()
-        return sum(map(int, ticks)) / os.sysconf("SC_CLK_TCK") + sum(_cpu_s(int(child)) for child in children)
+        return sum(map(int, ticks)) / os.sysconf("SC_CLK_TCK") + sum(cpu_s(int(child)) for child in children)
     return 0
