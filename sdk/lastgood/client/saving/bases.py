@@ -6,8 +6,6 @@ from typing import Any, Final
 from weakref import ref
 
 from lastgood.client.saving.loaded_states import NO_DEFAULT
-from lastgood.encoding.classes.declarations import class_of
-from lastgood.encoding.codecs.structs import Codec, JsonCodec, StructCodec
 from lastgood.encoding.preserving.unseen import Unseen
 from lastgood.errors import Refused
 
@@ -61,14 +59,6 @@ class Base:
             self.space, self.uid, self.epoch, self.lvc, self.unexamined_type, self.unseen, original,
             self.uncertain_tx_ids, ref(self), loaded_type=self.loaded_type,
         )  # fmt: skip
-
-    def renaming_codec(self, value: object) -> Codec[Any] | None:
-        """Returns the codec that has renamed the fields of `value`. Only its version keeps older code from misreading
-        them, so a save without a codec uses it.
-        """
-        codec = self.loaded_type
-        has_renames = isinstance(codec, (StructCodec, JsonCodec)) and codec._renames
-        return codec if has_renames and type(value) is class_of(codec.kind) else None
 
     def advance(self, uid: int, epoch: int, lvc: int) -> None:
         self.uid, self.epoch, self.lvc = uid, epoch, lvc

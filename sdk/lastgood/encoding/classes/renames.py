@@ -12,7 +12,7 @@ from msgspec import inspect
 
 from lastgood.encoding.classes.defaults import OBJECT_NODES
 from lastgood.encoding.classes.mirrors import is_model
-from lastgood.encoding.classes.models import alternative_names, class_node
+from lastgood.encoding.classes.models import alternative_names, class_node, may_convert_fields, unsaved_paths
 from lastgood.encoding.classes.schema import default_of_field, walk_type
 from lastgood.encoding.frame import Incompatible, Memento
 from lastgood.process.once import is_first_time
@@ -23,6 +23,10 @@ type TwoNamesHandler = Callable[[type, str, str], None]
 _log: Final = logging.getLogger("lastgood.load")
 
 type _ObjectCheck = Callable[[Any, dict[Any, Any]], None]  # receives the node of a class, and its stored fields
+type _OtherNames = dict[str, set[str]]  # by the name of a field in any class
+
+newest_codecs: Final[dict[str, tuple[int, _OtherNames]]] = {}
+"""For each schema, the highest version of which this program has created a codec, and that codec's renames."""
 
 
 def report_two_names(cls: type, used_name: str, ignored_name: str) -> None:
@@ -82,10 +86,10 @@ class FieldRenamer:
         check = None if on_two_names is None else partial(self._check_two_names, on_two_names)
         return self._rename_within(self._root, plain_data, check)
 
-    def check_missing_fields(self, plain_data: Any, memento: Memento) -> None:
+    def check_missing_fields(self, plain_data: Any, memento: Memento, other_names: _OtherNames | None) -> None:
         """Raises Incompatible if a class without a version would load a default, although another field may have the
-        value."""
-        self._rename_within(self._root, plain_data, partial(_refuse_missing_field, memento))
+        value. Without `other_names`, that may be any undeclared field."""
+        self._rename_within(self._root, plain_data, partial(_refuse_missing_field, memento, other_names))
 
     def _check_two_names(self, on_two_names: TwoNamesHandler, node: Any, stored: dict[Any, Any]) -> None:
         used_values: dict[str, Any] = {}
@@ -96,8 +100,8 @@ class FieldRenamer:
                     on_two_names(node.cls, new_name, old_name)
 
     def _rename_within(self, node: Any, value: Any, check: _ObjectCheck | None) -> Any:
-        if isinstance(node, inspect.CustomType):
-            node = class_node(node.cls) or node
+        if isinstance(node, inspect.CustomType) and (expanded := class_node(node.cls)) is not None:
+            return self._rename_within(expanded, value, check)
         if isinstance(node, inspect.UnionType):
             for member in node.types:
                 tag_field = getattr(member, "tag_field", None)
@@ -137,15 +141,38 @@ class FieldRenamer:
         }
 
 
-def _refuse_missing_field(memento: Memento, node: Any, stored: dict[Any, Any]) -> None:
+def record_codec(schema: str, version: int, renamer: FieldRenamer) -> None:
+    """Makes the renames of a codec known to the loads of classes that have no codec."""
+    other_names: _OtherNames = {}
+    for new_names in renamer.new_names_by_class.values():
+        for old_name, new_name in new_names.items():
+            other_names.setdefault(new_name, set()).add(old_name)
+    newest_version = newest_codecs.get(schema, (0,))[0]
+    if version > newest_version or (version == newest_version and other_names):
+        newest_codecs[schema] = version, other_names
+
+
+def _refuse_missing_field(memento: Memento, other_names: _OtherNames | None, node: Any, stored: dict[Any, Any]) -> None:
     if is_model(node.cls):
+        if may_convert_fields(node.cls) or any(path[0] in stored for path in unsaved_paths(node.cls) if path[1:]):
+            return  # the model finds its values by itself
         stored = {alternative_names(node.cls).get(key, key): value for key, value in stored.items()}
     declared_names = {getattr(node, "tag_field", None), *(field.encode_name for field in node.fields)}
-    undeclared = {key: value for key, value in stored.items() if key not in declared_names}
-    for field in node.fields if undeclared else ():
-        if field.encode_name not in stored and any(value != default_of_field(field) for value in undeclared.values()):
+    undeclared_names = stored.keys() - declared_names
+    for field in node.fields if undeclared_names else ():
+        if field.encode_name in stored:
+            continue
+        suspects = undeclared_names & (
+            undeclared_names if other_names is None else other_names.get(field.encode_name, set())
+        )
+        if any(stored[name] != default_of_field(field) for name in suspects):
+            advice = (
+                "read it with the codec that has renamed="
+                if other_names is not None
+                else "use the field's current name. If the field is new instead, read the state with its codec, or "
+                f"create a codec of {memento.schema!r} version {memento.reads_from} or later in this program"
+            )
             raise Incompatible(
-                f"the state lacks {node.cls.__name__}.{field.name}, and the codec that saved it as {memento.schema!r} "
-                f"version {memento.version} may have renamed that field; use the field's current name, or read the "
-                "state with a codec of that version or later"
+                f"the state lacks {node.cls.__name__}.{field.name}, which {memento.schema!r} "
+                f"version {memento.version} may store under another name; {advice}"
             )

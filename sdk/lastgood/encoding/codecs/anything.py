@@ -26,11 +26,11 @@ from lastgood.encoding.classes.declarations import explain_recursive_alias
 from lastgood.encoding.classes.defaults import DefaultsFiller
 from lastgood.encoding.classes.fingerprints import fingerprint
 from lastgood.encoding.classes.mirrors import has_fields, is_model
-from lastgood.encoding.classes.renames import FieldRenamer
+from lastgood.encoding.classes.renames import FieldRenamer, newest_codecs
 from lastgood.encoding.classes.stable_forms import find_unstable_types, has_named_zones, to_stable_form
 from lastgood.encoding.codecs.plain import NO_SCHEMA, pack_plain, unpack_plain
 from lastgood.encoding.codecs.protobuf import ProtobufCodec
-from lastgood.encoding.codecs.structs import Codec, StructCodec, encode_payload, newest_codec_versions
+from lastgood.encoding.codecs.structs import Codec, StructCodec, encode_payload
 from lastgood.encoding.frame import DamagedMemento, Incompatible, Kind, Memento, Unsavable
 
 VALUE_SCHEMA: Final = "value"
@@ -107,9 +107,7 @@ def unpack_anything(memento: Memento, kind: Any = None) -> Any:
             return _to_ndarray(msgspec.msgpack.decode(memento.payload, type=_Array))
         if kind is None:
             return GENERIC_DECODERS[memento.kind](memento.payload)
-        if memento.reads_from > 1 and _may_use_old_names(kind, memento):
-            plain_data = GENERIC_DECODERS[memento.kind](memento.payload)
-            FieldRenamer(type_info(kind), {}).check_missing_fields(plain_data, memento)
+        _check_renamed_fields(kind, memento)
         value = GENERIC_DECODERS[memento.kind](memento.payload, type=kind, dec_hook=load_model)
         defaults = _defaults_of(kind)
         defaults.complete_pydantic_dataclasses(value)
@@ -125,11 +123,22 @@ def unpack_anything(memento: Memento, kind: Any = None) -> Any:
     return value
 
 
-def _may_use_old_names(kind: Any, memento: Memento) -> bool:
-    """A class has no version. It is a view with current names only if its program has a codec that reads the state."""
-    if getattr(kind, "__name__", "").lower() == memento.schema.lower():
-        return _fingerprint_of(kind) != memento.fingerprint
-    return newest_codec_versions.get(memento.schema, 0) < memento.reads_from
+def _check_renamed_fields(kind: Any, memento: Memento) -> None:
+    """Raises Incompatible if a class, which has no version, would load the default of a renamed field.
+
+    A memento does not record the renames. Only a codec of this program that can read it shows which they are.
+    """
+    version, other_names = newest_codecs.get(memento.schema, (0, {}))
+    is_any_name_suspect = memento.reads_from > 1 and (
+        _fingerprint_of(kind) != memento.fingerprint
+        if getattr(kind, "__name__", "").lower() == memento.schema.lower()
+        else version < memento.reads_from
+    )
+    may_be_from_newer_code = memento.version > version or (memento.reads_from > 1 and memento.version != version)
+    if is_any_name_suspect or (other_names and may_be_from_newer_code):
+        plain_data = GENERIC_DECODERS[memento.kind](memento.payload)
+        renamer = FieldRenamer(type_info(kind), {})
+        renamer.check_missing_fields(plain_data, memento, None if is_any_name_suspect else other_names)
 
 
 def decode_exact_state(memento: Memento) -> Any:

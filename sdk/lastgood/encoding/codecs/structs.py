@@ -10,7 +10,7 @@ from copy import copy
 from datetime import datetime
 from functools import cached_property
 from types import NoneType, UnionType
-from typing import Any, ClassVar, Final, Protocol, TypeAliasType, Union, _SpecialForm, get_args, get_origin
+from typing import Any, ClassVar, Protocol, TypeAliasType, Union, _SpecialForm, get_args, get_origin
 
 import msgspec
 from msgspec.structs import replace
@@ -31,7 +31,7 @@ from lastgood.encoding.classes.declarations import explain_recursive_alias
 from lastgood.encoding.classes.defaults import DefaultsFiller
 from lastgood.encoding.classes.fingerprints import fingerprint, possible_fingerprints
 from lastgood.encoding.classes.mirrors import MirrorBuilder, build_mirror, has_fields
-from lastgood.encoding.classes.renames import FieldRenamer, report_two_names
+from lastgood.encoding.classes.renames import FieldRenamer, record_codec, report_two_names
 from lastgood.encoding.classes.schema import describe_type, reject_bytes_fields
 from lastgood.encoding.classes.stable_forms import (
     ONLY_SETS,
@@ -68,10 +68,6 @@ class Codec[S](Protocol):
         """Returns a new state from a memento."""
 
 
-newest_codec_versions: Final[dict[str, int]] = {}
-"""For each schema, the highest version of which this program has created a codec."""
-
-
 class VersionedCodec:
     """The base of the built-in codecs. It holds the schema's name and versions, and checks which mementos are
     readable.
@@ -99,7 +95,6 @@ class VersionedCodec:
         self.version = version
         self.reads_from = reads_from
         self.readable_from = readable_from
-        newest_codec_versions[name] = max(version, newest_codec_versions.get(name, version))
 
     def _memento(self, payload: bytes) -> Memento:
         return Memento(
@@ -227,6 +222,7 @@ class _TypedCodec[S](VersionedCodec):
             reject_bytes_fields(root, self.name)
         self._fingerprint = fingerprint(root)
         self._renames = FieldRenamer(root, renamed or {})
+        record_codec(self.name, version, self._renames)
         self._defaults = DefaultsFiller(root)
         declared_types = declared_unstable_types(root)
         self._declares_sets = set in declared_types

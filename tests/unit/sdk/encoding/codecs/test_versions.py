@@ -8,8 +8,8 @@ import pydantic
 import pytest
 
 import lastgood
+from lastgood.encoding.classes.renames import newest_codecs
 from lastgood.encoding.codecs.anything import unpack_anything
-from lastgood.encoding.codecs.structs import newest_codec_versions
 
 CODECS = [lastgood.StructCodec, lastgood.JsonCodec]
 pytestmark = pytest.mark.parametrize("make", CODECS)
@@ -271,15 +271,20 @@ class EitherName(pydantic.BaseModel):
     banned: bool = pydantic.Field(False, validation_alias=pydantic.AliasChoices("banned", "blocked"))
 
 
-@pytest.mark.parametrize("view", [PlayerOut, make_dataclass("Summary", [("banned", bool, False)])])
+@pytest.mark.parametrize(
+    "view", [PlayerOut, pydantic.RootModel[PlayerOut], make_dataclass("Summary", [("banned", bool, False)])]
+)
 def test_view_in_a_reverted_deploy_never_loads_the_default_of_a_renamed_field(make, view):
     new = player(blocked=bool, games=int)
     saved = make(list[new], name="roster", version=2, renamed={"Player.blocked": "banned"}).pack([new(True, 7)])
-    del newest_codec_versions["roster"]  # the older deploy is another process
+    del newest_codecs["roster"]  # the older deploy is another process
     make(list[player(banned=bool)], name="roster", version=1)
-    with pytest.raises(lastgood.Incompatible, match=rf"lacks {view.__name__}\.banned"):
+    with pytest.raises(lastgood.Incompatible, match=r"lacks \w+\.banned"):
         unpack_anything(saved, list[view])
     assert unpack_anything(saved, list[EitherName])[0].banned
+    make(list[player(banned=bool)], name="roster", version=3, readable_from=3, renamed={"Player.banned": "blocked"})
+    with pytest.raises(lastgood.Incompatible, match="read it with the codec that has renamed="):
+        unpack_anything(saved, list[view])
 
 
 def test_model_with_the_name_of_the_schema_never_loads_the_default_of_a_renamed_field(make):

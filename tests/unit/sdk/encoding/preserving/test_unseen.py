@@ -172,16 +172,31 @@ async def test_declared_defaults_are_written_unless_the_schema_is_newer(room: la
         assert await room.load() == {"gold": 1, "bag": "axe"} | added_fields
 
 
-@pytest.mark.parametrize("derive", [lambda state: state, dataclasses.replace])
-async def test_save_without_the_codec_that_renamed_a_field_keeps_older_classes_out(room, derive) -> None:
-    old, new = (dataclasses.make_dataclass("Player", [(name, bool, False)]) for name in ("banned", "blocked"))
-    codec = StructCodec(new, version=2, renamed={"Player.blocked": "banned"})
-    await room.save(old(True))
-    player = await room.load(codec)
-    await room.save(derive(player), base=player)
-    assert await room.load(codec) == new(True)
-    with pytest.raises(Incompatible, match=r"lacks Player\.banned"):
-        await room.load(old)
+OldGuest, NewGuest = (dataclasses.make_dataclass("Guest", [(name, bool, False)]) for name in ("banned", "blocked"))
+RENAMING = {"name": "guest", "version": 2, "renamed": {"Guest.blocked": "banned"}}
+
+
+@pytest.mark.parametrize("kind", [NewGuest, NewGuest | None])
+@pytest.mark.parametrize("derive", [lambda state: state, dataclasses.replace, dataclasses.asdict])
+async def test_save_without_the_codec_that_renamed_a_field_keeps_older_classes_out(room, kind, derive) -> None:
+    codec = StructCodec(kind, **RENAMING)
+    await room.save(OldGuest(True))
+    guest = await room.load(codec)
+    await room.save(derive(guest), base=guest)
+    assert await room.load(codec) == NewGuest(True)
+    with pytest.raises(Incompatible, match=r"lacks Guest\.banned"):
+        await room.load(OldGuest)
+
+
+@pytest.mark.parametrize("kind", [NewGuest, None])
+@pytest.mark.parametrize("make_codec", [StructCodec, lastgood.JsonCodec])
+async def test_load_and_save_without_a_codec_keep_older_classes_out(room, make_codec, kind) -> None:
+    await room.save(NewGuest(True), codec=make_codec(NewGuest, **RENAMING))
+    for _ in range(2):
+        await room.save(await room.load(kind))
+        with pytest.raises(Incompatible, match=r"lacks Guest\.banned"):
+            await room.load(OldGuest)
+    assert await room.load(NewGuest) == NewGuest(True)
 
 
 async def test_nested_default_is_not_added_to_a_newer_schema(room: lastgood.Space) -> None:
