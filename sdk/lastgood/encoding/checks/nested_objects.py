@@ -8,12 +8,17 @@ from collections.abc import Iterator
 from functools import lru_cache
 from gc import get_referents
 from itertools import chain, groupby, repeat
-from typing import Any
+from operator import attrgetter
+from typing import Any, Final
 
 from msgspec import UNSET, inspect
 
 from lastgood.encoding.classes.defaults import COLLECTION_TYPES
 from lastgood.encoding.classes.stable_forms import declared_fields, field_names, in_stable_order, nodes_within
+
+_NODES_WITH_TYPED_RISKS: Final = (
+    inspect.SetType | inspect.FrozenSetType | inspect.DateTimeType | inspect.DataclassType | inspect.StructType
+)
 
 
 @lru_cache(maxsize=256)
@@ -25,10 +30,21 @@ def untyped_fields(cls: Any) -> list[inspect.Field]:
     return [field for field in fields if inspect.AnyType in map(type, nodes_within(field.type))]
 
 
+@lru_cache(maxsize=256)
+def has_only_untyped_risks(cls: Any) -> bool:
+    """Returns whether every set or time within an object would be among its `untyped_columns`."""
+    nodes = chain.from_iterable(nodes_within(field.type) for field in declared_fields(cls) or ())
+    return bool(untyped_fields(cls)) and not any(isinstance(node, _NODES_WITH_TYPED_RISKS) for node in nodes)
+
+
 def untyped_columns(cls: Any, objects: list[Any]) -> Iterator[list[Any]]:
     """Yields the values within objects of one class that are declared as `Any`."""
     for field in untyped_fields(cls):
-        yield from _untyped_parts(field.type, list(map(getattr, objects, repeat(field.name), repeat(None))))
+        try:
+            column = list(map(attrgetter(field.name), objects))
+        except AttributeError:  # the field was never set
+            column = list(map(getattr, objects, repeat(field.name), repeat(None)))
+        yield from _untyped_parts(field.type, column)
 
 
 def _untyped_parts(node: Any, column: list[Any]) -> Iterator[list[Any]]:

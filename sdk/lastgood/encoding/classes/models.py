@@ -34,11 +34,15 @@ _ALIAS_DEPTH_MAX: Final = 4  # a type alias may contain itself
 def to_plain(value: Any, mapping_types: set[type] | None = None) -> Any:
     """Returns a copy of a value within a model. Types that plain values lack, such as URLs, get their JSON form.
 
-    The types of all mappings are added to `mapping_types`.
+    The types of all mappings other than `dict` are added to `mapping_types`.
     """
     cls = type(value)
     if cls in PLAIN_TYPES:
         return value
+    if cls is dict and PLAIN_TYPES.issuperset(map(type, value)):  # the usual case, which saves most of the calls
+        return {
+            key: item if type(item) in PLAIN_TYPES else to_plain(item, mapping_types) for key, item in value.items()
+        }
     if isinstance(value, Enum):
         return to_plain(value.value)
     if is_model(cls):

@@ -24,6 +24,7 @@ from lastgood.encoding.checks.model_validation import dump_model
 from lastgood.encoding.checks.nested_objects import (
     declares_object_keys,
     declares_untyped_members,
+    has_only_untyped_risks,
     untyped_columns,
     untyped_fields,
 )
@@ -156,11 +157,12 @@ def _check_round_trip(value: Any, payload: bytes, exact: bool, *, is_stable: boo
             if datetime in special_types and any(type(item) is datetime and item.tzinfo is not UTC for item in column):
                 return
             for cls in filter(can_be_unstable, special_types):
-                unstable_types = unstable_types or (UNSTABLE_TYPES if may_have_timestamps(payload) else ONLY_SETS)
                 objects = column if len(classes) == 1 else [item for item in column if type(item) is cls]
-                for field_values in () if is_stable else columns_that_can_hold(cls, objects, unstable_types):
-                    if find_unstable_types(field_values, unstable_types):
-                        return
+                if not is_stable and not has_only_untyped_risks(cls):
+                    unstable_types = unstable_types or (UNSTABLE_TYPES if may_have_timestamps(payload) else ONLY_SETS)
+                    for field_values in columns_that_can_hold(cls, objects, unstable_types):
+                        if find_unstable_types(field_values, unstable_types):
+                            return
                 for untyped_values in untyped_columns(cls, objects) if untyped_fields(cls) else ():
                     pending += [(depth + 1, part) for part in split_into_columns(untyped_values)]
             if special_types == non_scalar_types:
