@@ -150,6 +150,11 @@ class SandboxBudget:
         self._was_exhausted = is_exhausted
         return is_exhausted
 
+    def spare_bytes(self) -> int | None:
+        """Returns the memory that would be free without any sandbox, or None if there is no limit."""
+        usage = self._usage(self._current_limits())
+        return None if usage is None else usage.free_bytes + self.used_bytes()
+
     def oom_kill_count(self) -> int:
         """Returns a number that increases whenever the kernel kills a process of the group for lack of memory."""
         return sum(group.oom_kill_count() for group in control_groups(self._root))

@@ -27,7 +27,7 @@ _SPELLING: Final = re.compile(
 _NOT_FROM_DECIMAL: Final = re.compile(r"\+|[-.\d]+[eE]\d")  # a Decimal writes + only in an exponent, which is signed
 _ZONE_NAME: Final = re.compile(r" ?(UTC|GMT)\Z|\[[\w/+-]+\]\Z", re.ASCII)
 _VERSION: Final = re.compile(r"\d+\.\d+[.-][\w.+-]+", re.ASCII)  # unlike a mistyped amount, such as 5k or 5,00
-_YEAR_OR_MONTH: Final = re.compile(r"\d{4}(-\d\d)?", re.ASCII)
+YEAR_OR_MONTH: Final = re.compile(r"\d{4}(-\d\d)?", re.ASCII)
 
 
 def judge_order(compare: Callable[[Any, Any], bool], stored: Any, constant: Any) -> bool | None:
@@ -43,7 +43,7 @@ def judge_order(compare: Callable[[Any, Any], bool], stored: Any, constant: Any)
         return None if may_be_codes and verdict != compare(stored, constant) else verdict
     if isinstance(value, Decimal) and value.is_nan():
         return None
-    if isinstance(value, date) and _YEAR_OR_MONTH.fullmatch(constant):
+    if isinstance(value, date) and YEAR_OR_MONTH.fullmatch(constant):
         return compare(value.isoformat(), constant)
     if not constant and isinstance(stored, str | Decimal | date | time | timedelta):  # `> ""` tests for any content
         return compare(str(stored), constant)
@@ -52,7 +52,7 @@ def judge_order(compare: Callable[[Any, Any], bool], stored: Any, constant: Any)
     if not is_text:
         return None
     if isinstance(_spelled_constant(constant), datetime | time | timedelta):
-        operands = operands_by_value(_compact_date(stored), constant)
+        operands = operands_by_value(compact_date(stored), constant)
         return None if operands is None else compare(*operands)
     # Any other order of a spelled value would be accidental: every time would precede "yesterday".
     return compare(stored, constant) if value is None or _may_be_codes(stored) else None
@@ -73,7 +73,7 @@ def operands_by_value(value: Any, constant: Any) -> tuple[Any, Any] | None:
     if isinstance(value, date):
         value = value if isinstance(value, datetime) else datetime.combine(value, time())
         if isinstance(other, Decimal):
-            other = _compact_date(constant)
+            other = compact_date(constant)
     if type(value) is not type(other) or not isinstance(value, datetime | time | timedelta):
         return None
     if isinstance(value, timedelta):
@@ -115,7 +115,7 @@ def _spelled_moment(text: str) -> datetime:
     return moment.replace(tzinfo=UTC) if zone_name[1] and moment.tzinfo is None else moment
 
 
-def _compact_date(text: str) -> SpelledValue | None:
+def compact_date(text: str) -> SpelledValue | None:
     """Reads a text such as 20270105 as a date. It counts as a number unless it is compared with a time."""
     return spelled_value(f"{text}T00") if text.isdigit() else None
 

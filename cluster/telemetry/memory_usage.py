@@ -1,6 +1,8 @@
 """Reads the memory usage of processes, and the limits and usage of this process's control groups (v1 and v2)."""
 
+import ctypes
 import os
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
 from typing import Final, NamedTuple
@@ -25,6 +27,11 @@ def process_memory(pid: int | None = None) -> ProcessMemory:
         return ProcessMemory(0, 0, 0)
     private_pages = resident_pages - shared_pages
     return ProcessMemory(virtual_pages * PAGE_BYTES, resident_pages * PAGE_BYTES, private_pages * PAGE_BYTES)
+
+
+def find_malloc_trim() -> Callable[[int], int] | None:
+    """Returns glibc's `malloc_trim`, or None with another C library such as musl, which retains less free memory."""
+    return getattr(ctypes.CDLL(None), "malloc_trim", None)
 
 
 class _Interface(NamedTuple):

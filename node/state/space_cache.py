@@ -96,6 +96,8 @@ class Spaces:
         self.unpack_rest: Callable[[SpaceState], object] = lambda space: None
         self.pack: Callable[[SpaceState], Packed | None] = lambda space: None  # returns None if it cannot be packed
         self.on_evicted: Callable[[int], object] = lambda uid: None
+        # This is called with each name that is bound or released, or whose space is rolled back immediately.
+        self.on_content_changed: Callable[[str], object] = lambda name: None
 
     def add(self, space: SpaceState) -> None:
         """Adds a fully unpacked space. Adding it again is harmless."""
@@ -122,10 +124,12 @@ class Spaces:
     def bind_name(self, name: str, uid: int) -> None:
         self.uids[name] = uid
         self.names.add(name)
+        self.on_content_changed(name)
 
     def unbind_name(self, name: str) -> None:
         del self.uids[name]
         self.names.remove(name)
+        self.on_content_changed(name)
 
     def replace_name_index(self, uids: dict[str, int]) -> None:
         """Replaces the entire mapping from names to uids."""

@@ -1,11 +1,11 @@
 """Handles the requests that create, delete and list indexes."""
 
 import re
-from collections.abc import Sequence
 
 from lastgood.api import answers, requests
 from lastgood_server.cluster.answer import Answer, ProblemError, Reply
 from lastgood_server.cluster.sandbox.where import parse_field_path
+from lastgood_server.cluster.service.indexes.indexes import Indexes
 from lastgood_server.cluster.service.log_operations import build_log_op
 from lastgood_server.cluster.service.reading.barrier import Barrier
 from lastgood_server.cluster.service.writing.writes import WriteHandlers
@@ -33,7 +33,8 @@ def canonical_field(text: str) -> str:
 class IndexDeclarationHandlers:
     """The handlers of `/v1/indexes`. Loop thread only."""
 
-    def __init__(self, barrier: Barrier, writes: WriteHandlers, *, machine: StateMachine) -> None:
+    def __init__(self, barrier: Barrier, writes: WriteHandlers, indexes: Indexes, *, machine: StateMachine) -> None:
+        self._describe = indexes.describe
         self._barrier = barrier
         self._writes = writes
         self._machine = machine
@@ -55,6 +56,3 @@ class IndexDeclarationHandlers:
         """Describes the indexes whose prefixes begin with `prefix`, as they are on this node."""
         declared = self._machine.cluster_reader.indexes
         return [self._describe(name, fields) for name, fields in declared.items() if name.startswith(prefix)]
-
-    def _describe(self, prefix: str, fields: Sequence[str]) -> answers.IndexInfo:
-        return answers.IndexInfo(prefix, list(fields), ready=False)

@@ -11,13 +11,13 @@ import pytest
 from lastgood_server.cluster.memory import (
     GROWTH_BYTES_MAX,
     collect_young_objects,
-    find_malloc_trim,
     release_free_memory,
 )
+from lastgood_server.cluster.telemetry.memory_usage import find_malloc_trim
 
 HOLES = """
 from lastgood_server.cluster.telemetry.metrics import private_bytes
-from lastgood_server.cluster.memory import find_malloc_trim
+from lastgood_server.cluster.telemetry.memory_usage import find_malloc_trim
 blocks = [bytearray(20_000) for _ in range(5_000)]
 full = private_bytes()
 del blocks[::2]

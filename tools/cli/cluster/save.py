@@ -12,13 +12,14 @@ from typing import Final
 import click
 
 from lastgood_server.cluster.config import ConfigError, NodeConfig, load_config
-from lastgood_server.cluster.memory import find_malloc_trim, release_free_memory, release_large_buffers_when_freed
+from lastgood_server.cluster.memory import release_free_memory, release_large_buffers_when_freed
 from lastgood_server.cluster.saving.errors import ClusterUnavailable, SaveFailed
 from lastgood_server.cluster.saving.saver import SaveProgress, Saver, SaveResult
 from lastgood_server.cluster.security.tls import NodeTls, TlsError, TlsFiles
 from lastgood_server.cluster.storage.directory_lock import FolderBusy
 from lastgood_server.cluster.system import real_system
 from lastgood_server.cluster.telemetry import logs
+from lastgood_server.cluster.telemetry.memory_usage import find_malloc_trim
 from lastgood_server.node.log.levels import NewerLevel
 from lastgood_server.tools.cli.argument_types import Duration
 from lastgood_server.tools.cli.byte_progress import show_byte_progress
