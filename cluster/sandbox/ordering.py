@@ -78,7 +78,7 @@ def operands_by_value(value: Any, constant: Any) -> tuple[Any, Any] | None:
         return None
     if isinstance(value, timedelta):
         return value, other
-    if value.tzinfo is None or other.tzinfo is None:
+    if value.utcoffset() is None or other.utcoffset() is None:  # a named zone gives a time of day no offset
         return value.replace(tzinfo=None), other.replace(tzinfo=None)
     # Between datetimes, `==` is always false in the hour that a change of clocks repeats.
     return (value - other, timedelta()) if isinstance(value, datetime) else (value, other)

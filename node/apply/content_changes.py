@@ -11,7 +11,7 @@ Unlike touched.py, it never has to report that any space may have changed. Conte
 from collections.abc import Sequence
 from typing import Protocol
 
-from lastgood_server.node.log.commands import JointTx, LogOperation, Tx
+from lastgood_server.node.log.commands import JointTx, LogOperation, RefoundOp, Tx
 from lastgood_server.node.tables.bulk import BulkBook, BulkEnd, BulkSnapshot
 
 
@@ -35,6 +35,8 @@ def report_entry(
         elif isinstance(operation, JointTx):
             for part in operation.parts:
                 listener.on_content_changed(part.space)
+        elif isinstance(operation, RefoundOp):  # A recovery changes the version of every space.
+            listener.on_state_replaced()
     listener.on_entry_applied(has_bulk_rollback=bulk.seq != bulk_seq_before and _has_rollback(bulk, bulk_seq_before))
 
 
