@@ -277,8 +277,11 @@ class EntryTimestamper:
         # change.
         self._log_ms = log_ms
 
+    def now_ms(self) -> int:
+        """Returns the current time, without binding later timestamps to it."""
+        return self._base_ms + (0 if self.is_paused else int(self._monotonic_ms() - self._base_monotonic_ms))
+
     def timestamp_ms(self) -> int:
         """Returns the timestamp for a new entry. It never decreases."""
-        elapsed_ms = 0 if self.is_paused else int(self._monotonic_ms() - self._base_monotonic_ms)
-        self.last_ms = max(self.last_ms, self._base_ms + elapsed_ms)
+        self.last_ms = max(self.last_ms, self.now_ms())
         return self.last_ms
