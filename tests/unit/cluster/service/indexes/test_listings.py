@@ -80,7 +80,7 @@ async def test_strict_listing_scans(node):
 async def test_hidden_spaces_are_listed_as_in_a_scan(node):
     await node.create_index("", "rating")
     hidden = ".receive-" + "0" * 32
-    node.apply(CreateSpaceOp(hidden))
+    node.apply(CreateSpaceOp(hidden, policy={"ttl_s": 60}))
     node.save({hidden: {"rating": 1}, "visible": {"rating": 1}})
     assert [await node.names(prefix, "rating = 1") for prefix in ("", ".")] == [["visible"], [hidden]]
 
