@@ -9,6 +9,7 @@ Keys are never stored, but cursors contain them, so all nodes must compute the s
 
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
+from functools import lru_cache
 from typing import Any, Final
 
 from lastgood.encoding.exact import to_decimal
@@ -44,9 +45,8 @@ def _key(value: Any) -> bytes:
     if type(value) is str:
         spelled = spelled_value(value)
         return _text_key(value) if spelled is None else _key(spelled)
-    if type(value) is int and value and -_INT_MAX < value < _INT_MAX:
-        digits = str(abs(value))
-        return _digits_key(digits, len(digits) - 1, is_negative=value < 0)
+    if type(value) is int and -_INT_MAX < value < _INT_MAX:
+        return _integer_key(value)
     if value is None:
         return NULL
     if isinstance(value, bool):
@@ -62,6 +62,12 @@ def _key(value: Any) -> bytes:
 
 def _text_key(text: str) -> bytes:
     return TEXT + text[:TEXT_BYTES_MAX].encode("utf-8", "surrogatepass")[:TEXT_BYTES_MAX]
+
+
+@lru_cache(maxsize=4_096)  # many states have the same level or rating
+def _integer_key(number: int) -> bytes:
+    digits = str(abs(number))
+    return _digits_key(digits, len(digits) - 1, is_negative=number < 0) if number else _ZERO
 
 
 def _number_key(number: Decimal) -> bytes:

@@ -39,6 +39,8 @@ class IndexTable:
     def __init__(self, field_count: int) -> None:
         self.row_count = 0
         self._db = apsw.Connection(":memory:")
+        # Otherwise, SQLite compiles a statement again whenever one of its parameters could change the plan.
+        self._db.config(apsw.SQLITE_DBCONFIG_ENABLE_QPSG, 1)
         columns = [f"k{number}" for number in range(field_count)]
         self._placeholders = f"(?, ?{', ?' * field_count})"
         self._db.execute(
