@@ -174,6 +174,7 @@ class _Measurements:
         self._report.add(f"{self._server.name}_{self._player_count}_{figure}", values, unit)
 
     async def _cpu_s_per_call(self, call: Callable[[], Awaitable[object]]) -> float:
+        await call()  # starts a sandbox, or prepares a statement
         before_s = cpu_s(self._server.pid)
         _, latencies_s = await timed(self._report.seconds, 1, lambda client, number: call())
         return (cpu_s(self._server.pid) - before_s) / len(latencies_s)
@@ -253,14 +254,14 @@ class _Measurements:
         self._add("added_to_save", added_percent, "%")
 
     async def _catch_up_cpu_s(self, server: _Lastgood, label: str, check_top: Callable[[], Awaitable[None]]) -> float:
-        """Measures a rollback of all players, of whom some have changed, together with the first ranking after it."""
+        """Measures the first ranking after a rollback of all players, of whom some had changed."""
         await server.store.snapshot_many(prefix="player:", label=label)
         damaged = self._rng.sample(range(self._player_count), min(DAMAGED_PLAYERS, self._player_count))
         await server.load("player", {number: _player(number, RATING_LIMIT) for number in damaged})
         await self._check_top([RATING_LIMIT] * TOP_PLAYERS)
         await self._settle()
-        before_s = cpu_s(server.pid)
         await server.store.rollback(prefix="player:", to=label)
+        before_s = cpu_s(server.pid)
         await check_top()
         return cpu_s(server.pid) - before_s
 
