@@ -230,7 +230,7 @@ class _Measurements:
         await self._settle()
 
     async def _measure_saves(self) -> None:
-        """Alternates between rooms with and without an index. Each save changes an indexed field."""
+        """Alternates between rooms with and without an index. Saves run singly, and change an indexed field."""
         rooms = {kind: {number: _room() for number in range(ROOMS)} for kind in ("plain", "indexed")}
         for kind, states in rooms.items():
             await self._server.load(kind, states)

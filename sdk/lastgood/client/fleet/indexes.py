@@ -18,7 +18,7 @@ async def change_index(fleet: Clusters, request: requests.CreateIndex | requests
         with naming_outage(member):
             return await member.stream.ask(replace(request), **options)
 
-    outcomes = await asyncio.gather(*map(send, fleet.members.values()), return_exceptions=True)
+    outcomes: list[Any] = await asyncio.gather(*map(send, fleet.members.values()), return_exceptions=True)
     for outcome in outcomes:
         if isinstance(outcome, BaseException):
             raise outcome
