@@ -8,6 +8,7 @@ from lastgood_server.node.checkpoint.content_digest import ContentDigest
 from lastgood_server.node.log.commands import (
     AdoptOp,
     Audit,
+    CreateIndexOp,
     CreateSpaceOp,
     DeleteCopyOp,
     DeleteSnapshotOp,
@@ -197,3 +198,12 @@ def test_audits_and_checkpoints_hash_an_unchanged_snapshot_only_once(monkeypatch
     assert rig.audit() != digest_before
     ContentDigest().compute(rig.machine.freeze())
     assert len(hashed_tables) == 2  # the current page table, for the audit and for the checkpoint
+
+
+def test_audit_detects_different_indexes():
+    def digest(field: str) -> bytes | None:
+        rig = Audited()
+        rig.one(CreateIndexOp("match:", [field]))
+        return rig.audit()
+
+    assert digest("status") == digest("status") != digest("region")

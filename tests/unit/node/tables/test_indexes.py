@@ -11,7 +11,6 @@ from lastgood_server.node.log.results import IndexDone, NoResult, Refusal, Space
 from lastgood_server.node.tables.indexes import FIELDS_PER_CLUSTER_MAX, FIELDS_PER_PREFIX_MAX
 from tests.unit.node.durable import DurableNode
 from tests.unit.node.rig import Rig
-from tests.unit.node.state.test_audit import Audited
 
 MOST_FIELDS = [f"field{number}" for number in range(FIELDS_PER_PREFIX_MAX)]
 
@@ -70,12 +69,3 @@ def test_checkpoints_store_additions_and_deletions(tmp_path):
     restarted = DurableNode(str(tmp_path), node.log)
     assert restarted.replayed == 0
     assert restarted.machine.cluster_reader.indexes == {"": ("b",), "x" * 128: ("a", "b")}
-
-
-def test_audit_detects_different_declarations():
-    def digest(field: str) -> bytes | None:
-        rig = Audited()
-        rig.one(CreateIndexOp("match:", [field]))
-        return rig.audit()
-
-    assert digest("status") == digest("status") != digest("region")
