@@ -10,7 +10,11 @@ STORE_GUESSES: Final = {
     "get(name)": "load read state get_state exists",
     "put(name, value)": "save set write put_state",
     "delete(name)": "remove delete_space",
-    "delete_many(prefix=..., idle=...)": "delete_prefix delete_all expire",
+    "delete_many(prefix=..., idle=...)": "delete_prefix delete_all",
+    "put(name, value, ttl=...)": "setex psetex",
+    "expire(name, ttl), where a ttl of None removes the deadline": "set_ttl touch persist pexpire expire_at expireat",
+    "get(name, ttl=...)": "getex",
+    "space_info(name).expires": "ttl pttl get_ttl expires",
     "space(name, create=True)": "create create_space open_space get_space room",
     "change(name, function)": "update modify",
     "snapshot_many(prefix=..., label=...), or snapshot(label) of space(name)": "snapshot create_snapshot",
@@ -36,6 +40,8 @@ SPACE_GUESSES: Final = {
     "info().version": "version lvc",
     "repair(name, function, names=[space], since=...) of the store": "repair",
     "delete()": "remove",
+    "expire(name, ttl) of the store": "expire set_ttl touch persist",
+    "info().expires": "ttl expires",
 }
 # Programs may use these attributes, but they exist for the command line and for other parts of the SDK.
 _INTERNAL_NAMES: Final = frozenset(
