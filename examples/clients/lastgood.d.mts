@@ -20,9 +20,14 @@ export type StatesOf<Rooms extends readonly Room[]> = {
   -readonly [Index in keyof Rooms]: Rooms[Index] extends Room<infer State> ? State : never;
 };
 
+/** A lifetime: text with a unit, such as `'30m'` or `'1500ms'`, or a `Temporal.Duration`. Null stands for no deadline.
+ * A number throws `TypeError`, because its unit is unclear. */
+export type Ttl = string | { total(unit: 'milliseconds'): number } | null;
+
 export interface Client {
-  /** Opens a room. If it does not exist, creates it, or throws `Refused` (`not_found`) if `create` is false. */
-  room<State = any>(name: string, options?: { create?: boolean | undefined }): Promise<Room<State>>;
+  /** Opens a room. If it does not exist, creates it, or throws `Refused` (`not_found`) if `create` is false.
+   * `ttl` gives a new room a deadline. An existing room keeps its deadline, or stays permanent. */
+  room<State = any>(name: string, options?: { create?: boolean | undefined; ttl?: Ttl | undefined }): Promise<Room<State>>;
 
   /** Like `Room.change` for up to 16 rooms. Saves either all of them or none. Each state is saved to the room at its
    * position, so `sort` throws a `TypeError` if it would change their order. */
@@ -44,17 +49,22 @@ export interface Client {
   states<State = any>(prefix?: string, options?: ListOptions): Listing<State>;
 
   /** Returns the state of a room, or a copy of `otherwise` if the room does not exist or has no state.
-   * Do not `put` a state that derives from the result, because that could undo a rollback. Use `Room.save` or `Room.change`. */
-  get<State = any>(name: string): Promise<State | undefined>;
-  get<State = any>(name: string, otherwise: State): Promise<State>;
+   * Do not `put` a state that derives from the result, because that could undo a rollback. Use `Room.save` or `Room.change`.
+   * With `ttl`, it first calls `expire`. */
+  get<State = any>(name: string, otherwise?: undefined, options?: { ttl?: Ttl | undefined }): Promise<State | undefined>;
+  get<State = any>(name: string, otherwise: State, options?: { ttl?: Ttl | undefined }): Promise<State>;
+
+  /** Sets or removes the deadline at which a room is deleted, and returns whether the room exists. */
+  expire(name: string, ttl: Ttl): Promise<boolean>;
 
   /** Deletes a room, whatever its version, and returns whether it existed. */
   delete(name: string): Promise<boolean>;
 
   /** Replaces the state of a room, and creates the room if necessary. With `ifAbsent`, an existing state is kept.
    * Returns whether the state was stored. It never takes effect twice, but does not detect concurrent saves or
-   * rollbacks. Throws `Refused` (`precondition_required`) if the room has the `conditional` policy. */
-  put(name: string, state: unknown, options?: { ifAbsent?: boolean | undefined }): Promise<boolean>;
+   * rollbacks. Throws `Refused` (`precondition_required`) if the room has the `conditional` policy, or if its state has a
+   * deadline and `ttl` is omitted. */
+  put(name: string, state: unknown, options?: { ifAbsent?: boolean | undefined; ttl?: Ttl | undefined }): Promise<boolean>;
 }
 
 /** Returns a valid room name for any non-empty key, such as `ann~40example.org` for `ann@example.org`. */
@@ -95,6 +105,8 @@ export interface Listed<State = any> {
   etag: string;
   /** The time of the last change (RFC 3339), or null if it is unknown. */
   changed: string | null;
+  /** When the room is deleted (RFC 3339). Absent if it has no deadline. */
+  expires?: string;
   /** Absent if the path is absent or the state exceeds 4 MiB. */
   state?: State;
   /** True if `state` is absent because of its size. */
