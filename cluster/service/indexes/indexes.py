@@ -18,12 +18,14 @@ from lastgood_server.cluster.service.indexes.index import GROWTH_BYTES_PER_CHECK
 from lastgood_server.cluster.service.indexes.plans import ORDERED_CURSOR, Order, Plan
 from lastgood_server.cluster.service.indexes.search import IndexSearch
 from lastgood_server.cluster.service.indexes.state_keys import StateKeys
+from lastgood_server.cluster.service.pace import ConcurrencyLimit
 from lastgood_server.cluster.service.reading.barrier import Barrier
 from lastgood_server.cluster.service.reading.reads import read_behind_barrier
 from lastgood_server.node.machine import StateMachine
 
 CATCH_UP_S_MAX: Final = 2.0
 REBUILD_WAIT_S_MAX: Final = 0.1  # another node can probably respond immediately
+WAITING_LISTINGS_MAX: Final = 128  # they all resume in one iteration of the event loop
 MEMORY_CHECK_INTERVAL_S: Final = 2.0
 
 
@@ -53,6 +55,9 @@ class Indexes:
         self._loaded_ms = 0  # the wall time at which the node's state was loaded
         self._memory_task: asyncio.Task[None] | None = None
         self._is_closed = False
+        self._waiting_listings = ConcurrencyLimit(
+            WAITING_LISTINGS_MAX, "listings are waiting for an index on this node"
+        )
         machine.set_content_listener(self)
 
     def close(self) -> None:
@@ -170,8 +175,9 @@ class Indexes:
             if not index.is_ready and order_path is None and (index.error or not index.is_rebuild):
                 return None
             timeout_s = REBUILD_WAIT_S_MAX if index.is_rebuild and not index.is_built else CATCH_UP_S_MAX
-            if index.error is None and await index.catch_up(timeout_s):
-                return self._new_search(args, condition, index, key_filter, order_path)
+            with self._waiting_listings:
+                if index.error is None and await index.catch_up(timeout_s):
+                    return self._new_search(args, condition, index, key_filter, order_path)
             if index in self._tasks and not (index.error and order_path is None):
                 raise _unavailable(index)
             choice = await read_behind_barrier(self._barrier, "stale", choose)  # it was replaced or has failed

@@ -66,7 +66,7 @@ class StateKeys:
         now = asyncio.get_running_loop().time
         until_s = now() + SLICE_S
         no_keys: list[Key] = [None] * len(paths)
-        all_keys = []
+        all_keys: list[list[Key]] = []
         for_sandbox = []  # indexes in `states`
         for state in states:
             if isinstance(state, SmallSpace):

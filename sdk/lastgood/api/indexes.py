@@ -36,7 +36,7 @@ class IndexInfo(Struct, frozen=True):
     error: str | None = None
 
 
-@operation("POST", "/v1/indexes", Role.WRITE, IndexInfo, "conflict", "memory_limit", reach="named")
+@operation("POST", "/v1/indexes", Role.WRITE, IndexInfo, "conflict", reach="named")
 class CreateIndex(Accountable, kw_only=True):
     """Adds fields to the index of a prefix, which every node then builds in the background.
 

@@ -50,3 +50,23 @@ def test_soft_limit_refuses_no_save_or_load_of_256_kib(started, python_with, tmp
         api.good("PUT", "/v1/spaces/room/state?create=true", room)
         assert api.good("GET", "/v1/spaces/room/state?path=/players") == room["players"]
     assert api.ask("PUT", "/v1/spaces/world/state?create=true", [{}] * 600_000).status == 413
+
+
+@pytest.mark.slow
+def test_index_that_does_not_fit_is_reported_and_built_once_it_does(started, python_with, tmp_path: Path) -> None:
+    cluster = started(env=python_with(make_full_group(tmp_path / "root", "memory.max")))
+    usage_file = tmp_path / "root/sys/fs/cgroup/memory.stat"
+    usage_file.write_text(f"anon {LIMIT_BYTES - (80 << 20)}\n")  # leaves 48 MiB beyond the headroom
+    api = Client({"n1": cluster.endpoints[0]})
+    for first in range(0, 4_000, 500):
+        numbers = range(first, first + 500)
+        saves = [{"space": f"p:{number}", "state": {"name": f"n{number:0120}"}, "create": True} for number in numbers]
+        api.good("POST", "/v1/states", {"atomic": False, "saves": saves})
+    api.good("POST", "/v1/indexes", {"prefix": "p:", "fields": ["name"]})
+    until(lambda: "does not fit under the node's memory limit of 512 MiB" in str(api.good("GET", "/v1/indexes")))
+    assert "does not fit" in User(cluster, tmp_path).invoke("status").output
+    assert api.ask("GET", "/v1/states?prefix=p:&order_by=name").status == 503
+
+    usage_file.write_text(f"anon {LIMIT_BYTES // 2}\n")
+    until(lambda: api.good("GET", "/v1/indexes")[0]["ready"])
+    assert api.good("GET", "/v1/states?prefix=p:&order_by=-name&limit=1")["states"][0]["space"] == "p:3999"

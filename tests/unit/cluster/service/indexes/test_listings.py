@@ -24,6 +24,7 @@ def short_waits(monkeypatch):
     monkeypatch.setattr(indexes, "GROWTH_BYTES_PER_CHECK", 1)
     monkeypatch.setattr(indexes, "MEMORY_CHECK_INTERVAL_S", 0.001)
     monkeypatch.setattr(indexes, "REBUILD_WAIT_S_MAX", 0)
+    monkeypatch.setattr(indexes, "CATCH_UP_S_MAX", 60)
 
 
 class FaultySandbox(InProcess):
@@ -135,6 +136,18 @@ async def test_new_index_scans_and_rebuilt_index_refuses_until_it_is_ready(fault
     node.save({"p:new": {"rating": 500}})
     monkeypatch.undo()
     assert await node.names("p:", "rating = 500") == ["p:large", "p:new"]
+
+
+async def test_number_of_listings_that_wait_for_an_index_is_limited(faulty):
+    node, sandbox = faulty
+    sandbox.error = SandboxTaskError("installing", "the process has exited")
+    node.apply(CreateIndexOp("p:", ["rating"]))
+    listings = [node.names("p:000", order_by="rating") for _ in range(indexes.WAITING_LISTINGS_MAX)]
+    waiting = asyncio.gather(*listings)
+    await asyncio.sleep(0)
+    assert (await refusal(node.page("p:", order_by="rating")))[0] == "rate_limited"
+    sandbox.error = None
+    assert await waiting == [["p:000"]] * indexes.WAITING_LISTINGS_MAX
 
 
 async def test_old_index_serves_until_the_one_with_more_fields_is_ready(faulty):
