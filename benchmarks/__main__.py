@@ -4,7 +4,8 @@ very many spaces, `… service` the same on three nodes, `… soak` an hour unde
 rooms that come and go, `… past` reads of old changes, `… backups` backups of many rooms, `… history_copy` the copy
 of an archive to a new member, `… batches` batch saves and listings, `… live_rollback` a rollback of busy rooms,
 `… cluster_save` saves of a whole cluster, `… incident` the repair of 10,000 live rooms, `… memory` the memory
-of a node, `… disk_writes` the bytes that it writes per save, `… indexes` indexes beside PostgreSQL."""
+of a node, `… disk_writes` the bytes that it writes per save, `… indexes` indexes beside PostgreSQL,
+`… sessions` a session store."""
 
 import sys
 from importlib import import_module
@@ -52,6 +53,7 @@ ASKED_FOR = {
     "memento": "benchmarks.states.memento",
     "memory": "benchmarks.scale.memory",
     "service": "benchmarks.scale.service",
+    "sessions": "benchmarks.scale.sessions",
     "soak": "benchmarks.scale.soak",
     "spaces": "benchmarks.scale.spaces",
     "steady": "benchmarks.scale.steady",
