@@ -9,13 +9,14 @@ import { Programs, usePrograms } from "./programs.js";
 import { SelectiveRollbackDialog } from "./rollback-selective.js";
 import { FieldChanges } from "./state.js";
 import { UnusualChanges } from "./unusual.js";
+import { Warnings } from "./warnings.js";
 
 const SPACES_SHOWN = 20;
 const toMsOrNow = (at) => at ? Date.parse(at) : clock.now();
 
-/** A deleted space has no page to link to. */
-const SpaceName = ({ summary }) => html`${summary.deleted ? html`<span class="one">${summary.space}</span>` : html`<${SpaceLinks} spaces=${[summary]} />`}${
-  (summary.deleted || summary.restored) && html` <span class="dim">${summary.deleted ? "deleted" : "restored"}</span>`}`;
+/** A deleted or expired space has no page to link to. */
+const SpaceName = ({ summary }) => html`${summary.deleted || summary.expired ? html`<span class="one">${summary.space}</span>` : html`<${SpaceLinks} spaces=${[summary]} />`}${
+  ["deleted", "expired", "restored"].map((fate) => summary[fate] && html` <span class="dim">${fate}</span>`)}`;
 
 const authorName = (author) => author.program ?? author.by;
 
@@ -62,6 +63,7 @@ function SearchResults({ since, until, prefix, onExamine, children }) {
     ${incomplete.length > SPACES_SHOWN && html`
       <p class="trouble">The result is also incomplete for at least ${pluralize(incomplete.length - SPACES_SHOWN, "more space")}.</p>`}
     ${value.notice && html`<p class="trouble">${value.notice}</p>`}
+    <${Warnings} report=${{ warnings: value.warnings }} />
     <p><b>${bound}${pluralize(value.count, "change")}</b> in ${formatCount(changed)} of ${pluralize(seen, "space")}
       ${deleted > 0 && `, ${formatCount(deleted)} of them deleted`}${" "}
       ${changed > 0 && html`<${WriteButton} kind="main" onClick=${() => setRollbackAuthor("")}>Roll back …<//>`}</p>

@@ -13,8 +13,8 @@ const CONCURRENT_RESTORES = 4;  // a browser opens only six connections to a hos
 /** Returns the newest spaces that can be restored, or null if they are unknown. Only deletions in `entries` need them. */
 export function useDeletedSpaces(entries) {
   const hasDeletions = entries?.some(({ kind }) => kind === "deletion");
-  const load = (signal) => hasDeletions ? get(`v1/deleted?limit=${DELETED_SPACES_MAX}&consistency=stale`, signal) : null;
-  // Every deletion, restore and purge changes the newest entry. Expiry does not, so the list is also polled.
+  const load = (signal) => hasDeletions ? get(`v1/deleted?expired=false&limit=${DELETED_SPACES_MAX}&consistency=stale`, signal) : null;
+  // Every deletion, restore and purge changes the newest entry. The end of the retention does not, so the list is also polled.
   const newestAt = entries?.[0]?.at;
   const { value } = useLoad(async (signal) => ({ spaces: await load(signal), newestAt }), [hasDeletions, newestAt], DELETED_REFRESH_MS);
   return value?.spaces ? value : null;
@@ -35,7 +35,7 @@ async function loadDeletedSpaces(entry) {
     && ["by", "program", "reason"].every((field) => (event[field] ?? null) === entry[field]);
   const events = await loadEvents({ types: "space.deleted" });
   // The deletions of a rollback have no events of their own, but are in the list of deleted spaces.
-  const deletions = [...events, ...await get(`v1/deleted?limit=${DELETED_SPACES_MAX}`)];
+  const deletions = [...events, ...await get(`v1/deleted?expired=false&limit=${DELETED_SPACES_MAX}`)];
   const laterUids = new Set(deletions.filter(({ at, deleted }) => (at ?? deleted) > entry.at).map(({ uid }) => uid));
   const spaces = events.filter(isOfEntry).map(({ space: name, uid }) => ({ name, uid, wasDeletedAgain: laterUids.has(uid) }));
   return [...new Map(spaces.map((space) => [space.name, space])).values()];

@@ -1,8 +1,10 @@
 """Finds out whether the spaces that a rollback deletes can be restored, and which ones an undo cannot restore."""
 
 from collections.abc import Iterator
+from functools import cache
 from typing import Final
 
+from lastgood.api.names import name_group
 from lastgood_server.node.log.levels import UNDOABLE_DELETIONS
 from lastgood_server.node.log.results import DeletionReport
 from lastgood_server.node.state import registry as limits
@@ -15,7 +17,10 @@ UIDS_PER_SLICE: Final = 256
 def preview_deletions(registry: Registry, uids: list[int]) -> Iterator[DeletionReport | None]:
     """Predicts what happens if a rollback deletes these spaces. Yields None between slices."""
     page_bytes = 0
+    deadlines_ms = []
     for count, uid in enumerate(uids, 1):
+        if (deadline := registry.deadlines.get(uid)) is not None and not registry.is_overdue(uid):
+            deadlines_ms.append(deadline.due_ms)
         if (counters := registry.spaces.counters(uid)) is not None:
             page_bytes += counters.pages * registry.spaces.page_size(uid)
         if count % UIDS_PER_SLICE == 0:
@@ -23,7 +28,10 @@ def preview_deletions(registry: Registry, uids: list[int]) -> Iterator[DeletionR
     is_too_large = (
         registry.level < UNDOABLE_DELETIONS and registry.covered_bytes + page_bytes > limits.DELETED_BYTES_MAX
     )
-    is_lossy = is_too_large or are_too_many(registry, len(uids))
+    # Spaces with a deadline are evicted before earlier deletions that have a later deadline, or none.
+    eviction_count = len(registry.deleted_spaces) + len(uids) - registry.deleted_spaces_max
+    are_displaced = bool(deadlines_ms) and eviction_count > registry.eviction_order.count_before(min(deadlines_ms))
+    is_lossy = is_too_large or are_displaced or are_too_many(registry, len(uids))
     yield DeletionReport(page_bytes, _describe_limit(registry, len(uids)) if is_lossy else None)
 
 
@@ -40,6 +48,12 @@ def are_too_many(registry: Registry, deleted_count: int) -> bool:
     return len(registry.covered_deletions) + deleted_count > registry.deleted_spaces_max
 
 
+def may_be_too_many(registry: Registry, deleted_count: int) -> bool:
+    """Returns False if the cluster would retain that many deleted spaces, whichever deadlines they have."""
+    causes_evictions = len(registry.deleted_spaces) + deleted_count > registry.deleted_spaces_max
+    return are_too_many(registry, deleted_count) or (causes_evictions and registry.deadlines.space_count > 0)
+
+
 def _describe_limit(registry: Registry, deleted_count: int) -> str:
     if registry.level >= UNDOABLE_DELETIONS or are_too_many(registry, deleted_count):
         return f"the cluster retains only {registry.deleted_spaces_max:,} deleted spaces"
@@ -52,16 +66,25 @@ def _describe_limit(registry: Registry, deleted_count: int) -> str:
 def find_lost_names(registry: Registry, undo_label: str, prefix: str) -> Iterator[list[str] | None]:
     """Finds the spaces that a rollback changed or deleted, and that have since been removed permanently.
 
-    A space whose name is no longer known is reported as `uid N`, unless the prefix may exclude it.
+    A space whose name is no longer known is reported as `uid N`, unless the prefix may exclude it. Overdue spaces are
+    omitted, because the undo would not restore them anyway.
     """
     lost_names: dict[int, str] = {}
+
+    @cache
+    def were_all_overdue(group: str, since_ms: int) -> bool:
+        has_purges = any(purge.deleted_ms >= since_ms for purge in registry.purges.under(group))
+        return has_purges and registry.newest_purge_ms(group) < since_ms
+
     for snapshot in registry.bulk.labelled(undo_label[1:], None):
         name_by_uid = {}
         if isinstance(snapshot, BulkDeletingUndoSnapshot | BulkLargeUndoSnapshot):
             name_by_uid = dict(snapshot.deleted_names)
         affected_uids = snapshot.changed if isinstance(snapshot, BulkUndoSnapshot) else tuple(name_by_uid)
         for count, uid in enumerate(affected_uids, 1):
-            if uid not in registry.by_uid and name_by_uid.get(uid, snapshot.prefix).startswith(prefix):
+            name = name_by_uid.get(uid, snapshot.prefix)
+            is_removed = uid not in registry.by_uid and name.startswith(prefix)
+            if is_removed and not were_all_overdue(name_group(name), snapshot.wall_ms):
                 lost_names[uid] = name_by_uid.get(uid, f"uid {uid}")
             if count % UIDS_PER_SLICE == 0:
                 yield None

@@ -16,10 +16,8 @@ unpacked object, `packed_parts` is None. The fixed fields (`Row`) hold only numb
 import gc
 import weakref
 from array import array
-from bisect import bisect_left, bisect_right, insort
 from collections import OrderedDict, defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from itertools import chain
+from collections.abc import Callable, Iterator, Mapping
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -42,6 +40,7 @@ from lastgood_server.node.state.packed import (
 )
 from lastgood_server.node.state.packed_batches import RecoverySummary
 from lastgood_server.node.state.partly_unpacked import change_snapshots, repack
+from lastgood_server.node.state.sorted_list import SortedList
 from lastgood_server.node.state.space import SpaceState
 from lastgood_server.node.undo.window import UndoEntry, WindowSize
 from lastgood_server.wal.checks import invariant
@@ -54,7 +53,6 @@ PARTLY_UNPACKED_FACTOR: Final = 5
 MANY_UNPACKED_DIVISOR: Final = 8  # above 1/N of OBJECTS_MAX, small spaces are packed again as soon as they change
 EVICTIONS_PER_ACCESS: Final = 2  # evictions attempted from each full cache when a space is added or unpacked
 UNPACKS_PER_GC: Final = 128  # spaces that are fully unpacked between two explicit garbage collections
-NAMES_PER_CHUNK: Final = 1_024
 REMOVED_UIDS_SLACK: Final = 64  # `Spaces.sorted_uids` is rebuilt when its removed uids exceed half of it by this many
 
 type SpaceMetadata = PackedSummary | SpaceState  # a read-only view with the fields of `PackedSummary`
@@ -87,7 +85,7 @@ class Spaces:
         self._unfrozen_uids = set[int]()  # spaces whose image is in no freeze, and can be freed once it is replaced
         self.objects_max = OBJECTS_MAX  # the capacity of `fully_unpacked`
         self.packed_snapshot_count = 0  # number of snapshots in spaces that are neither deleted nor fully unpacked
-        self.names = SortedNames()
+        self.names = SortedList[str]()
         self.sorted_uids = array("Q")  # all uids in ascending order, including some of removed spaces
         self._removed_count = 0  # number of removed spaces in `sorted_uids`
         self._unpacks_since_gc = 0
@@ -135,7 +133,7 @@ class Spaces:
         """Replaces the entire mapping from names to uids."""
         self.uids.clear()
         self.uids.update(uids)
-        self.names = SortedNames(uids)
+        self.names = SortedList(uids)
 
     def replace(self, uid: int, image: AnyImage | None) -> None:
         """Replaces the image of a space, or removes the image if `image` is None."""
@@ -196,7 +194,7 @@ class Spaces:
             else names_and_uids
         )
         self.packed_snapshot_count = summary.snapshot_count
-        self.names = SortedNames(self.uids)
+        self.names = SortedList(self.uids)
 
     def uid_of(self, name: str) -> int | None:
         """Returns the uid of the space that `SpacesByName` finds by that name."""
@@ -579,53 +577,3 @@ class SpacesByName(Mapping[str, SpaceState]):
 
     def __len__(self) -> int:
         return len(self._spaces.uids)
-
-
-class SortedNames:
-    """A sorted list of names. It is stored in chunks, so that an insertion or removal shifts only one chunk."""
-
-    def __init__(self, names: Iterable[str] = ()) -> None:
-        sorted_names = sorted(names)
-        self._chunks = [
-            sorted_names[offset : offset + NAMES_PER_CHUNK] for offset in range(0, len(sorted_names), NAMES_PER_CHUNK)
-        ]
-        self._first_names = [chunk[0] for chunk in self._chunks]
-
-    def add(self, name: str) -> None:
-        if not self._chunks:
-            self._chunks = [[name]]
-            self._first_names = [name]
-            return
-        chunk_index = max(0, bisect_right(self._first_names, name) - 1)
-        chunk = self._chunks[chunk_index]
-        insort(chunk, name)
-        self._first_names[chunk_index] = chunk[0]
-        if len(chunk) > 2 * NAMES_PER_CHUNK:
-            self._chunks[chunk_index : chunk_index + 1] = [chunk[:NAMES_PER_CHUNK], chunk[NAMES_PER_CHUNK:]]
-            self._first_names.insert(chunk_index + 1, chunk[NAMES_PER_CHUNK])
-
-    def remove(self, name: str) -> None:
-        chunk_index = bisect_right(self._first_names, name) - 1
-        chunk = self._chunks[chunk_index]
-        del chunk[bisect_left(chunk, name)]
-        if chunk:
-            self._first_names[chunk_index] = chunk[0]
-        else:
-            del self._chunks[chunk_index], self._first_names[chunk_index]
-
-    def count_before(self, name: str) -> int:
-        """Returns how many names sort before `name`, which need not be in the list."""
-        chunk_index = bisect_right(self._first_names, name) - 1
-        return (
-            0
-            if chunk_index < 0
-            else sum(map(len, self._chunks[:chunk_index])) + bisect_left(self._chunks[chunk_index], name)
-        )
-
-    def since(self, start: str) -> Iterator[str]:
-        """Yields the names from `start` on. Adding or removing a name invalidates the iterator."""
-        if not self._chunks:
-            return iter(())
-        chunk_index = max(0, bisect_right(self._first_names, start) - 1)
-        chunk = self._chunks[chunk_index]
-        return chain(chunk[bisect_left(chunk, start) :], chain.from_iterable(self._chunks[chunk_index + 1 :]))

@@ -1,7 +1,19 @@
-"""Explains that a space whose history a command needs has been deleted."""
+"""Explains how to get back the spaces that have been deleted or have expired."""
 
 import lastgood
-from lastgood_server.tools.cli.output import format_moment
+from lastgood.api.answers import Deadlines
+from lastgood.conventions.deadline_advice import deadline_advice, deadline_warnings
+from lastgood_server.tools.cli.output import Output, format_moment, print_to_stderr
+
+
+def print_deadline_advice(out: Output, deadlines: list[Deadlines]) -> None:
+    """On a terminal, the commands are wrapped so that they can be pasted. In a pipe, the advice goes to stderr."""
+    if out.terminal:
+        for remark, command in deadline_advice(deadlines):
+            out.suggest(f"{remark}:", command)
+    else:
+        for warning in deadline_warnings(deadlines):
+            print_to_stderr(warning)
 
 
 async def open_for_history(store: lastgood.Store, name: str, action: str | None = None) -> lastgood.Space:
@@ -13,7 +25,8 @@ async def open_for_history(store: lastgood.Store, name: str, action: str | None 
             if deleted_space.name == name:
                 alternative = f"reading it, or copy a state with `lastgood space create COPY --from {name}@TIME`"
                 remedy = f"run `lastgood space restore {name}` before {action or alternative}"
+                verb = "expired" if deleted_space.expired else "was deleted"
                 raise lastgood.NotFound(
-                    f"space {name!r} was deleted at {format_moment(deleted_space.deleted)}: {remedy}"
+                    f"space {name!r} {verb} at {format_moment(deleted_space.deleted)}: {remedy}"
                 ) from None
         raise

@@ -129,7 +129,7 @@ class ManyTruth:
                 self._bad(index, f"{asked} is refused as {outcome}, and no update is open there")
             return
         self.done[asked.reason or ""] = outcome.undo
-        purged_ms = machine.registry.purged_ms
+        purged_ms = machine.registry.newest_purge_ms(asked.prefix or "")
         moment = self._find(asked) if asked.then is None else truth.planned.moment(asked, asked.then, purged_ms)
         if moment is None and asked.then is not None:
             self._bad(index, f"{asked} goes back to states that the spaces did not have at that time")

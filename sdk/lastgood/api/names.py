@@ -14,6 +14,7 @@ SPACE_NAME_CHARS_MAX: Final = 128
 SHORTENED_KEPT_CHARS: Final = 94  # followed by the mark and 32 hex digits of a digest
 SHORTENED_MARK: Final = "~~"  # escaping never produces two tildes in a row
 _SIMPLE_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}\Z")
+_THROUGH_SEPARATOR: Final = re.compile(r"[^:.-]*[:.-]")
 LABEL_CHARS_MAX: Final = 128
 
 
@@ -26,6 +27,12 @@ def common_prefix(names: Collection[str]) -> str:
     """Returns the longest prefix of all names. Python 3.15 deprecates `os.path.commonprefix`."""
     first, last = min(names, default=""), max(names, default="")
     return next((first[:position] for position, char in enumerate(first) if char != last[position]), first)
+
+
+def name_group(name: str) -> str:
+    """Returns the beginning of a name through its first `:`, `-` or `.`, or the whole name. Apply depends on it."""
+    match = _THROUGH_SEPARATOR.match(name)
+    return name if match is None else match[0]
 
 
 def encode_program_name(name: str, chars_max: int) -> str:

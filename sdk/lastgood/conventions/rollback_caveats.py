@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from lastgood.api.answers import ChangedBy, Overwritten, SpacesRolledBack
 from lastgood.api.names import describe_paths
+from lastgood.conventions.deadline_advice import deadline_warnings
 from lastgood.conventions.moments import is_undo_label
 from lastgood.conventions.shortened_names import SHORTENED_NAMES_WARNING
 from lastgood.encoding.fields.migration_count import CROSSING_ADVICE
@@ -118,7 +119,7 @@ def with_caveats(result: SpacesRolledBack) -> SpacesRolledBack:
             f"The result is approximate for {_list_names(result.approximate)}. The history has been thinned, so the "
             "search may have missed the last good value."
         )
-    return replace(result, advice=advice, warnings=warnings)
+    return replace(result, advice=advice, warnings=warnings + deadline_warnings(result.deadlines or ()))
 
 
 def _unrelated_changes_advice(result: SpacesRolledBack) -> str:

@@ -61,6 +61,7 @@ class Candidate(Struct, frozen=True, gc=False):
     uid: int
     etag: str
     stored_bytes: int
+    expires: str | None = None
 
 
 @dataclass
@@ -95,7 +96,7 @@ async def select_spaces(cluster: Cluster, criteria: Criteria, advance: Advance) 
         elif (protection := _protection_of(info)) is not None:
             selection.skipped[protection] += 1
         else:
-            selection.candidates.append(Candidate(info.name, info.uid, etag, info.pages * info.page_size))
+            selection.candidates.append(Candidate(info.name, info.uid, etag, info.pages * info.page_size, info.expires))
             selection.labelled += bool(info.has_labels)
     return selection
 

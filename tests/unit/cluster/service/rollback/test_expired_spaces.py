@@ -1,0 +1,132 @@
+"""Rollbacks and reports of changes leave deadlines and expiries alone, and say so."""
+
+import pytest
+from msgspec import UNSET
+
+from lastgood.api import requests
+from lastgood.api.answers import Deadlines
+from lastgood.client.incomplete import rollback_shortfall
+from lastgood.client.rollbacks.totals import sum_results
+from lastgood_server.cluster.answer import ProblemError, rfc3339
+from lastgood_server.node.log import commands as ops
+from tests.unit.cluster.service.rollback.leader import Leader
+
+TIME = rfc3339(1_002_500)
+EXPIRY = rfc3339(1_005_000)
+
+
+@pytest.fixture
+async def leader(tmp_path):
+    """After `@good` and TIME, `bad` has damaged all spaces. Since then, `cart:short` has expired."""
+    leader = Leader(tmp_path)
+    for name in ("cart:long", "cart:short", "guild:1"):
+        create(leader, name)
+    leader.now_ms = 2_000
+    for prefix in ("cart:", "guild:"):
+        leader.one(ops.TakeSnapshotsOp(prefix=prefix, label="good"))
+    leader.now_ms = 3_000
+    for name in leader.spaces():
+        leader.save(name, {"gold": -1}, "bad")
+    leader.one(ops.ExpireOp("cart:long", 60_000))
+    leader.one(ops.ExpireOp("cart:short", 1_000))
+    advance(leader, 5_000)
+    yield leader
+    leader.close()
+
+
+def create(leader, name, ttl_ms=None):
+    leader.one(ops.CreateSpaceOp(name))
+    leader.save(name, {"gold": 17}, "good")
+    leader.one(ops.ExpireOp(name, ttl_ms))
+
+
+def advance(leader, now_ms):
+    leader.now_ms = now_ms
+    leader.one(ops.Tick())
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"to": "@good"},
+        {"to": "@good", "prefix": None, "names": ["cart:long", "cart:short"]},
+        {"to": TIME},
+        {"to": TIME, "changed_by": "bad"},
+        {"to": "@good", "only": "gold"},
+        {"where": "gold < 0"},
+    ],
+    ids=str,
+)
+async def test_rollback_neither_restores_nor_skips_an_expired_space(leader, options):
+    for dry_run in (True, False):
+        report = await leader.ask(**{"prefix": "cart:", "dry_run": dry_run} | options)
+        assert (report.changed, report.restored, report.skipped, report.notice) == (1, 0, {}, UNSET)
+        assert report.deadlines == [Deadlines("cart:", 1, 1, EXPIRY)]
+        assert f"space restore --expired --prefix cart: --since {EXPIRY} --ttl 1d" in report.warnings[-1]
+    assert ([*leader.spaces("cart:")], leader.load("cart:long")) == (["cart:long"], {"gold": 17})
+    assert sum_results([report, report]).deadlines == [Deadlines("cart:", 2, 2, EXPIRY)]
+
+    advance(leader, 63_000)
+    assert not leader.spaces("cart:")
+
+
+async def test_neighbour_gets_no_warning_even_after_purges(leader):
+    leader.one(ops.PurgeOp())
+    report = await leader.ask(prefix="guild:", to=TIME)
+    undo = await leader.ask(prefix=None, to=report.undo)
+    for result in (report, undo):
+        assert (result.changed, result.deadlines, result.notice, result.warnings) == (1, UNSET, UNSET, [])
+
+
+@pytest.mark.parametrize("options", [{"to": "@good"}, {"to": TIME}, {"to": TIME, "changed_by": "bad"}], ids=str)
+async def test_command_is_named_if_all_spaces_have_expired(leader, options):
+    advance(leader, 63_000)
+    try:
+        text = " ".join((await leader.ask(prefix="cart:", **options)).warnings)
+    except ProblemError as error:
+        text = str(error)
+    assert "2 spaces under 'cart:' have expired" in text
+
+
+@pytest.mark.parametrize("is_purged", [False, True])
+@pytest.mark.parametrize("options", [{}, {"only": "gold"}], ids=str)
+async def test_undo_is_complete_although_its_spaces_have_expired(leader, options, is_purged):
+    create(leader, "cart:new", 9_000)
+    report = await leader.ask(prefix="cart:", to="@good", **options)
+    advance(leader, 63_000)
+    if is_purged:
+        leader.one(ops.PurgeOp())
+    undo = await leader.ask(prefix=None, to=report.undo)
+    assert (rollback_shortfall(undo, report.undo), leader.spaces("cart:")) == (None, {})
+
+
+async def test_space_that_expires_during_the_search_is_not_skipped(leader):
+    leader.between = lambda: leader.steps and advance(leader, 63_000)
+    report = await leader.ask(prefix="cart:", where="gold < 0")
+    assert (report.changed, report.skipped) == (0, {})
+
+
+async def test_rollback_is_refused_only_if_spaces_that_are_not_overdue_would_displace_its_deletions(leader):
+    leader.registry.deleted_spaces_max = 1
+    create(leader, "cart:new", 9_000)
+    assert (await leader.ask(prefix="cart:", to="@good", dry_run=True)).deletion_risk == ""
+    leader.one(ops.DeleteSpaceOp("guild:1"))
+    with pytest.raises(ProblemError, match="would permanently delete"):
+        await leader.ask(prefix="cart:", to="@good")
+
+
+@pytest.mark.parametrize("changed_by", [UNSET, "bad"])
+async def test_changes_attribute_an_expiry_to_nobody(leader, changed_by):
+    create(leader, "session:1", 9_000)
+    responses = []
+    await leader.changes.get_changes(requests.GetChanges(since=TIME, changed_by=changed_by), responses.append)
+    changes = responses[0].body
+    assert [row.space for row in changes.spaces if row.expired] == ["cart:short"]
+    assert changes.deleted == 0
+    assert all(author.program for author in changes.authors)
+    assert changes.deadlines == [Deadlines("cart:", 1, 1, EXPIRY), Deadlines("session:", 1, 0)]
+
+
+async def test_rollback_of_one_space_mentions_its_deadline(leader):
+    response = await leader.answer(requests.PostRollback(space="cart:long", to="@good"))
+    assert f"still expires at {rfc3339(1_063_000)}" in response.body.notice
