@@ -10,7 +10,8 @@ from contextlib import suppress
 from enum import Enum
 from functools import partial
 from itertools import islice
-from types import FunctionType, MethodType
+from operator import attrgetter, itemgetter, methodcaller
+from types import BuiltinFunctionType, FunctionType, MethodType, MethodWrapperType
 from typing import Any, Final
 
 from lastgood.encoding.classes.models import PLAIN_TYPES
@@ -35,7 +36,10 @@ def digest_steps(steps: Iterable[Callable[[Any], Any]]) -> list[bytes]:
 def _describe(value: Any, depth: int) -> str:
     if type(value) in PLAIN_TYPES or isinstance(value, Enum):
         return repr(value)
-    name = value.__qualname__ if isinstance(value, type | FunctionType) else type(value).__qualname__
+    own_name = getattr(value, "__qualname__", None) if callable(value) else None
+    name = own_name if isinstance(own_name, str) else type(value).__qualname__
+    if isinstance(value, BuiltinFunctionType):
+        name = f"{value.__module__}.{name}"
     if depth == DEPTH_MAX or isinstance(value, type) or inspect.ismodule(value):
         return name
     if depth and _is_lambda(value):  # only the code distinguishes the lambdas that are passed to a factory
@@ -56,6 +60,10 @@ def _parts_of(value: Any) -> Iterable[Any]:
         return value.func, value.args, value.keywords
     if isinstance(value, MethodType):
         return value.__func__, value.__self__
+    if isinstance(value, BuiltinFunctionType | MethodWrapperType):
+        return [value.__self__]
+    if isinstance(value, attrgetter | itemgetter | methodcaller):
+        return value.__reduce__()
     with suppress(TypeError):  # the object is implemented in C
         return [object.__getstate__(value)]
     return ()

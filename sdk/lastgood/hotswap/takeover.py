@@ -57,8 +57,6 @@ class IncomingVersion(NamedTuple):
     has_same_schema: bool = False
     ignores_origin: bool = False
     """Whether `migrate` reads neither `from_version` nor `origin`, so that it cannot notice that it has already run."""
-    is_starting: bool = False
-    """Whether the version loads a stored state, so that no running version would continue after a refusal."""
 
 
 class Attempt(NamedTuple):
@@ -137,16 +135,14 @@ def _would_repeat_migration(saved: Lineage, incoming: IncomingVersion) -> bool:
 
 
 def _skip_unchanged_migrate(saved: Lineage, incoming: IncomingVersion) -> Attempt:
-    """Raises Incompatible if only code that `migrate` may or may not use has changed, unless a deploy is reverted."""
+    """Raises Incompatible if only code that `migrate` may or may not use has changed, unless the version is older."""
     advice = f"make migrate check from_version, which is {saved.shape or saved.last_run!r} for this state"
     lineage = _record_matching_version(saved, incoming._replace(has_migrate=False), position=None)
     if not incoming.may_migrate:
         return Attempt(None, lineage, lineage)
-    is_older = _is_older(saved, incoming)
-    may_be_revert = is_older or (is_older is None and incoming.is_starting)
     if saved.last_migration in (b"", incoming.identity.migration_digest):
         lineage = _with_last_migration(lineage, incoming)
-    elif not may_be_revert:
+    elif not _is_older(saved, incoming):
         raise Incompatible(
             f"{incoming.version} could repeat or miss a migration: its migrate has already run, but a method or a "
             f"class of the state that it may use has changed; {advice}, or remove migrate if no state needs it"

@@ -1,5 +1,6 @@
 """A reordered list, a new state and an unchanged `migrate` do not convert a state twice."""
 
+import operator
 from collections.abc import Callable
 from dataclasses import dataclass
 from decimal import Decimal
@@ -160,6 +161,8 @@ FACTORIES: dict[str, Callable[[int], Any]] = {
     "instance": Scale,
     "method": lambda factor: Scale(factor).__call__,
     "function": lambda factor: applying({10: lambda gold: gold * 10, 3: lambda gold: gold * 3}[factor]),
+    "built-in method": lambda factor: applying(factor.__mul__),
+    "methodcaller": lambda factor: applying(operator.methodcaller("__mul__", factor)),
 }
 
 
@@ -176,6 +179,13 @@ async def test_steps_of_one_factory_are_told_apart(room: lastgood.Space, factory
             await migrate([*deployed[:place], 3, *deployed[place:]])
     assert await migrate(deployed) == gold
     assert await migrate([*deployed, 10, 3]) == gold * 30
+
+
+async def test_steps_with_different_built_in_functions_are_told_apart(room: lastgood.Space) -> None:
+    multiply, add = (applying(partial(function, 100)) for function in (operator.mul, operator.add))
+    await room.change(Migrations([multiply]).apply, default={"gold": 5, FIELD: 0})
+    with pytest.raises(lastgood.Incompatible, match="as number 2"):
+        await room.change(Migrations([add, multiply]).apply)
 
 
 async def test_step_may_capture_other_values_in_another_process(room: lastgood.Space) -> None:
@@ -369,11 +379,19 @@ def rules_with_method(version: str, result: int) -> str:
     return f"VERSION = {version!r}\n" + typed(f"gold: int = 17; def bit_length(self): return {result}", 1, migrate)
 
 
-@pytest.mark.parametrize(("older", "newer"), [("v2", "v3"), ("f3a9c1", "0b7e44")])
-async def test_reverted_deploy_starts_with_a_state_that_the_newer_one_created(
-    game: Game, older: str, newer: str
-) -> None:
-    for version, result in (newer, 2), (older, 1), (older, 1), (newer, 2):
+async def test_start_with_a_changed_method_and_an_unknown_order_is_refused(game: Game) -> None:
+    await game.start(rules_with_method("f3a9c1", 1))
+    with pytest.raises(lastgood.Incompatible, match="make migrate check from_version, which is 'f3a9c1'"):
+        await game.start(rules_with_method("0b7e44", 2))
+    await game.start(
+        rules_with_method("0b7e44", 2).replace("old, _): return", "old, from_version): return from_version and")
+    )
+    await game.start(rules_with_method("f3a9c1", 1))  # the deploy is reverted
+    assert (await game.room.load())["gold"] == 1700
+
+
+async def test_reverted_deploy_starts_with_a_state_that_the_newer_one_created(game: Game) -> None:
+    for version, result in ("v3", 2), ("v2", 1), ("v2", 1), ("v3", 2):
         await game.start(rules_with_method(version, result))
         assert (await game.room.load())["gold"] == 17
 
