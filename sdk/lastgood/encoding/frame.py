@@ -12,7 +12,7 @@ from typing import Final
 from zlib import crc32
 
 import msgspec
-from msgspec.structs import force_setattr
+from msgspec.structs import force_setattr, replace
 
 from lastgood.errors import LastgoodError
 
@@ -30,6 +30,7 @@ _HEADER_CRC_OFFSET: Final = FIXED_HEADER_BYTES - 4
 _PLAIN_WITH_SCHEMA_CODE: Final = 7
 """Is stored for `Kind.PLAIN` with a fingerprint, so that release 0.13.0 refuses the state. Given the usual code, its
 repairs would write a JSON payload, and its `change` would drop the version."""
+_JSON_FORM_CODE: Final = 8  # the same, with `is_from_json`
 
 type Crc32 = Callable[..., int]  # a function that is compatible with `zlib.crc32`
 
@@ -76,6 +77,8 @@ class Memento(msgspec.Struct, frozen=True, kw_only=True):
     """Encoded state, for the codec."""
     reads_from: int = 1
     """Lowest version of the code that may read the memento."""
+    is_from_json: bool = False
+    """Whether a payload of plain values stands in for JSON, which cannot hold the zones of its times."""
 
     def __post_init__(self) -> None:
         """Raises ValueError for an invalid name or version, Unsavable above MEMENTO_BYTES_MAX."""
@@ -86,6 +89,13 @@ class Memento(msgspec.Struct, frozen=True, kw_only=True):
             raise Unsavable(f"the memento of {self.schema!r} has {len(self)} bytes; the limit is {MEMENTO_BYTES_MAX}")
         if not isinstance(self.payload, memoryview):  # a view lets codecs slice it without copying
             force_setattr(self, "payload", memoryview(bytes(self.payload)))
+
+    @property
+    def _has_json_form(self) -> bool:
+        return self.kind is Kind.JSON or self.is_from_json
+
+    def _as_plain(self, payload: bytes | memoryview, *, is_from_json: bool) -> Memento:
+        return replace(self, kind=Kind.PLAIN, payload=memoryview(payload), is_from_json=is_from_json)
 
     @classmethod
     def from_bytes(cls, frame: bytes | bytearray | memoryview) -> Memento:
@@ -103,12 +113,13 @@ class Memento(msgspec.Struct, frozen=True, kw_only=True):
         _, _, kind_code, _, version, reads_from, _, fingerprint, _, _ = FIXED_HEADER.unpack_from(header)
         try:
             return cls(
-                kind=Kind.PLAIN if kind_code == _PLAIN_WITH_SCHEMA_CODE else Kind(kind_code),
+                kind=Kind.PLAIN if kind_code in (_PLAIN_WITH_SCHEMA_CODE, _JSON_FORM_CODE) else Kind(kind_code),
                 schema=header[FIXED_HEADER_BYTES:].decode(),
                 version=version,
                 fingerprint=fingerprint,
                 payload=payload,
                 reads_from=reads_from,
+                is_from_json=kind_code == _JSON_FORM_CODE,
             )
         except ValueError as error:
             raise DamagedMemento(f"this version of the library can't read the memento: {error}") from error
@@ -136,7 +147,9 @@ def encode_memento_header(memento: Memento, crc_of: Crc32 = crc32) -> bytes:
     """Returns the bytes of a memento before its payload."""
     name = memento.schema.encode()
     payload = memento.payload
-    kind_code = _PLAIN_WITH_SCHEMA_CODE if memento.kind is Kind.PLAIN and any(memento.fingerprint) else memento.kind
+    kind_code: int = memento.kind
+    if kind_code == Kind.PLAIN and any(memento.fingerprint):
+        kind_code = _JSON_FORM_CODE if memento.is_from_json else _PLAIN_WITH_SCHEMA_CODE
     fields = (kind_code, len(name), memento.version, memento.reads_from, len(payload), memento.fingerprint)
     header: bytes = FIXED_HEADER.pack(MAGIC, FORMAT, *fields, crc_of(payload, crc_of(name)), 0)[:_HEADER_CRC_OFFSET]
     return b"".join((header, crc32(header).to_bytes(4, "big"), name))

@@ -5,7 +5,7 @@ A `node` is msgspec's description of a type (`msgspec.inspect`).
 
 import logging
 from collections.abc import Callable, Mapping
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any, Final, NoReturn
 
 from msgspec import inspect
@@ -14,6 +14,7 @@ from lastgood.encoding.classes.defaults import OBJECT_NODES
 from lastgood.encoding.classes.mirrors import is_model
 from lastgood.encoding.classes.models import alternative_names, class_node, may_convert_fields, unsaved_paths
 from lastgood.encoding.classes.schema import default_of_field, walk_type
+from lastgood.encoding.classes.stable_forms import nodes_within
 from lastgood.encoding.frame import Incompatible, Memento
 from lastgood.process.once import is_first_time
 
@@ -25,8 +26,9 @@ _log: Final = logging.getLogger("lastgood.load")
 type _ObjectCheck = Callable[[Any, dict[Any, Any]], None]  # receives the node of a class, and its stored fields
 type _OtherNames = dict[str, set[str]]  # by the name of a field in any class
 
-newest_codecs: Final[dict[str, tuple[int, _OtherNames]]] = {}
-"""For each schema, the highest version of which this program has created a codec, and that codec's renames."""
+newest_codecs: Final[dict[str, tuple[int, _OtherNames, _OtherNames]]] = {}
+"""For each schema, the highest version of which this program has created a codec, that codec's old names by
+new name, and its new names by old name."""
 
 
 def report_two_names(cls: type, used_name: str, ignored_name: str) -> None:
@@ -143,13 +145,29 @@ class FieldRenamer:
 
 def record_codec(schema: str, version: int, renamer: FieldRenamer) -> None:
     """Makes the renames of a codec known to the loads of classes that have no codec."""
-    other_names: _OtherNames = {}
+    by_new_name: _OtherNames = {}
+    by_old_name: _OtherNames = {}
     for new_names in renamer.new_names_by_class.values():
         for old_name, new_name in new_names.items():
-            other_names.setdefault(new_name, set()).add(old_name)
+            by_new_name.setdefault(new_name, set()).add(old_name)
+            by_old_name.setdefault(old_name, set()).add(new_name)
     newest_version = newest_codecs.get(schema, (0,))[0]
-    if version > newest_version or (version == newest_version and other_names):
-        newest_codecs[schema] = version, other_names
+    if version > newest_version or (version == newest_version and by_new_name):
+        newest_codecs[schema] = version, by_new_name, by_old_name
+
+
+@lru_cache(maxsize=256)
+def field_names_within(declared_type: Any) -> set[str]:
+    """Returns the stored names of the fields of all classes and models within a type."""
+    names, expanded_classes = set[str](), set[type]()
+    pending = [inspect.type_info(declared_type)]
+    while pending:
+        for node in nodes_within(pending.pop()):
+            names.update(field.encode_name for field in getattr(node, "fields", ()))
+            if isinstance(node, inspect.CustomType) and node.cls not in expanded_classes:
+                expanded_classes.add(node.cls)
+                pending += filter(None, [class_node(node.cls)])
+    return names
 
 
 def _refuse_missing_field(memento: Memento, other_names: _OtherNames | None, node: Any, stored: dict[Any, Any]) -> None:
@@ -167,7 +185,7 @@ def _refuse_missing_field(memento: Memento, other_names: _OtherNames | None, nod
         )
         if any(stored[name] != default_of_field(field) for name in suspects):
             advice = (
-                "read it with the codec that has renamed="
+                "use the stored name, or read it with the codec that has renamed="
                 if other_names is not None
                 else "use the field's current name. If the field is new instead, read the state with its codec, or "
                 f"create a codec of {memento.schema!r} version {memento.reads_from} or later in this program"

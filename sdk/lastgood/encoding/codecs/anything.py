@@ -26,9 +26,10 @@ from lastgood.encoding.classes.declarations import explain_recursive_alias
 from lastgood.encoding.classes.defaults import DefaultsFiller
 from lastgood.encoding.classes.fingerprints import fingerprint
 from lastgood.encoding.classes.mirrors import has_fields, is_model
-from lastgood.encoding.classes.renames import FieldRenamer, newest_codecs
+from lastgood.encoding.classes.renames import FieldRenamer, field_names_within, newest_codecs
 from lastgood.encoding.classes.stable_forms import find_unstable_types, has_named_zones, to_stable_form
-from lastgood.encoding.codecs.plain import NO_SCHEMA, pack_plain, unpack_plain
+from lastgood.encoding.codecs.json_form import decode_plain
+from lastgood.encoding.codecs.plain import NO_SCHEMA, pack_plain
 from lastgood.encoding.codecs.protobuf import ProtobufCodec
 from lastgood.encoding.codecs.structs import Codec, StructCodec, encode_payload
 from lastgood.encoding.frame import DamagedMemento, Incompatible, Kind, Memento, Unsavable
@@ -38,7 +39,7 @@ ARRAY_SCHEMA: Final = "ndarray"
 GENERIC_DECODERS: Final[dict[Kind, Callable[..., Any]]] = {
     Kind.STRUCT: msgspec.msgpack.decode,
     Kind.JSON: msgspec.json.decode,
-    Kind.PLAIN: unpack_plain,
+    Kind.PLAIN: decode_plain,
 }
 """The decoders of the kinds that can be read without their codec. Without `type=`, each returns plain data."""
 type_info: Final = lru_cache(maxsize=256)(msgspec.inspect.type_info)
@@ -128,14 +129,17 @@ def _check_renamed_fields(kind: Any, memento: Memento) -> None:
 
     A memento does not record the renames. Only a codec of this program that can read it shows which they are.
     """
-    version, other_names = newest_codecs.get(memento.schema, (0, {}))
+    version, by_new_name, by_old_name = newest_codecs.get(memento.schema, (0, {}, {}))
     is_any_name_suspect = memento.reads_from > 1 and (
-        _fingerprint_of(kind) != memento.fingerprint
+        fingerprint_of(kind) != memento.fingerprint
         if getattr(kind, "__name__", "").lower() == memento.schema.lower()
         else version < memento.reads_from
     )
     may_be_from_newer_code = memento.version > version or (memento.reads_from > 1 and memento.version != version)
-    if is_any_name_suspect or (other_names and may_be_from_newer_code):
+    other_names = by_new_name if may_be_from_newer_code else {}
+    if by_old_name and memento.reads_from > 1 and not field_names_within(kind).isdisjoint(by_old_name):
+        other_names = by_old_name | other_names
+    if is_any_name_suspect or other_names:
         plain_data = GENERIC_DECODERS[memento.kind](memento.payload)
         renamer = FieldRenamer(type_info(kind), {})
         renamer.check_missing_fields(plain_data, memento, None if is_any_name_suspect else other_names)
@@ -180,7 +184,7 @@ def repack_with_schema(memento: Memento, state: Any) -> Memento:
         state = exact.convert_numbers(state, exact.as_raw if format_module is msgspec.json else float)
     if is_plain:
         plain = pack_plain(state, memento.schema, exact=True)
-        return msgspec.structs.replace(memento, kind=Kind.PLAIN, payload=plain.payload) if has_schema else plain
+        return memento._as_plain(plain.payload, is_from_json=memento._has_json_form) if has_schema else plain
     with explain_encoding_errors(state, memento.schema):
         if find_unstable_types([state]):
             state = to_stable_form(state)
@@ -199,7 +203,7 @@ def _codec_of(cls: Any) -> Codec[Any]:
 
 
 @lru_cache(maxsize=256)
-def _fingerprint_of(declared_type: Any) -> bytes:
+def fingerprint_of(declared_type: Any) -> bytes:
     return fingerprint(type_info(declared_type))
 
 

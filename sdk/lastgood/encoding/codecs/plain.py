@@ -96,13 +96,9 @@ def _encode_with_object_keys(value: Any, name: str, reject: Converter) -> bytes:
     return payload
 
 
-def unpack_plain(payload: bytes | memoryview, type: Any = Any, dec_hook: Any = None) -> Any:
-    """Decodes a value, and converts it to `type`. Raises MsgspecError or ValueError.
-
-    Keys may be strings in place of their declared types, because the state may once have been JSON.
-    """
-    value = msgspec.msgpack.decode(payload, ext_hook=_decode_extension)
-    return value if type is Any else msgspec.convert(value, type=type, dec_hook=dec_hook, str_keys=True)
+def unpack_plain(payload: bytes | memoryview) -> Any:
+    """Decodes a value. Raises MsgspecError or ValueError."""
+    return msgspec.msgpack.decode(payload, ext_hook=_decode_extension)
 
 
 def _is_object(cls: type) -> bool:

@@ -20,6 +20,7 @@ from lastgood.encoding.classes.declarations import class_of
 from lastgood.encoding.classes.mirrors import fields_of, instantiate
 from lastgood.encoding.codecs.anything import GENERIC_DECODERS, unpack_anything
 from lastgood.encoding.codecs.fixed import rows_as_saved
+from lastgood.encoding.codecs.json_form import refuse_merged_keys
 from lastgood.encoding.codecs.plain import NO_SCHEMA
 from lastgood.encoding.codecs.structs import Codec, JsonCodec, StructCodec
 from lastgood.encoding.frame import Kind, Memento
@@ -89,9 +90,11 @@ class _StoredShapeDecoder:
             node = candidates[0] if len(candidates) == 1 else None
         if isinstance(value, dict):
             if isinstance(node, inspect.DictType):
-                return {
+                loaded = {
                     self._read_key(key, node.key_type): self.read(item, node.value_type) for key, item in value.items()
                 }
+                refuse_merged_keys(value, loaded)
+                return loaded
             return self._read_object(value, node)
         if isinstance(value, list):
             if isinstance(node, inspect.TupleType) and len(value) == len(node.item_types):

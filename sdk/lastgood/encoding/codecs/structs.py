@@ -43,6 +43,7 @@ from lastgood.encoding.classes.stable_forms import (
     nodes_within,
     to_stable_form,
 )
+from lastgood.encoding.codecs.json_form import convert_plain, decode_plain, encode_json_form
 from lastgood.encoding.codecs.plain import NO_SCHEMA, encode_with_zones, unpack_plain
 from lastgood.encoding.frame import DamagedMemento, Incompatible, Kind, Memento, Unsavable, check_name_and_versions
 
@@ -301,12 +302,13 @@ class _TypedCodec[S](VersionedCodec):
 
     def _pack_with_zones(self, saved_state: Any) -> Memento | None:
         """Returns None if plain values cannot represent the state, as when the keys of a dict are objects."""
+        is_json = self._kind is Kind.JSON
         try:
-            payload = encode_with_zones(saved_state, self.name)
+            payload = bytes((encode_json_form if is_json else encode_with_zones)(saved_state, self.name))
             self._check_round_trip(saved_state, payload, Kind.PLAIN)
         except Unsavable:
             return None
-        return replace(self._memento(payload), kind=Kind.PLAIN)
+        return self._memento(payload)._as_plain(payload, is_from_json=is_json)
 
     def is_plain_form(self, memento: Memento) -> bool:
         """Returns whether a memento holds this codec's class as plain values; see `pack_soon`."""
@@ -317,8 +319,8 @@ class _TypedCodec[S](VersionedCodec):
         """Decodes `payload`, and raises Unsavable if the result differs from `saved_state`."""
         mirror = self._mirror
         try:
-            loaded_state = unpack_plain(payload, mirror.saved_type) if kind is Kind.PLAIN else self._decode(payload)
-        except msgspec.MsgspecError as error:
+            loaded_state = decode_plain(payload, mirror.saved_type) if kind is Kind.PLAIN else self._decode(payload)
+        except (msgspec.MsgspecError, Incompatible) as error:
             raise Unsavable(f"{self.name} is not of the declared types: {self._error_text(error)}") from error
         if mirror.from_mirror is not None and mirror.to_mirror is not None:
             try:
@@ -345,7 +347,7 @@ class _TypedCodec[S](VersionedCodec):
             if is_plain:
                 plain_data = unpack_plain(memento.payload)
                 plain_data = self._renames(plain_data, on_two_names) if self._renames else plain_data
-                saved_state = msgspec.convert(plain_data, self._mirror.saved_type, str_keys=True)
+                saved_state = convert_plain(plain_data, self._mirror.saved_type)
                 may_have_other_fields = lacks_fingerprint and memento.version == self.version
                 if may_have_other_fields and (field := find_unstored_field(saved_state, plain_data)):
                     raise self._other_fields_error(f"the memento lacks {field}")

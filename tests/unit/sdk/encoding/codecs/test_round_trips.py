@@ -200,6 +200,54 @@ def test_first_zone_leaves_the_other_values_of_a_codec_readable(codec_class: Any
             assert behaviour(vars(loaded)) == behaviour({"prices": {7: Decimal("1.10")}, "at": REWARD_TIME})
 
 
+@dataclasses.dataclass
+class Stall:
+    at: datetime | None
+    stock: dict[int, Player]
+    prices: dict[Decimal, tuple[Decimal, datetime]]
+    tags: set[int]
+
+
+@pytest.mark.parametrize("undeclared", [{}, {"pet": "cat"}], ids=["declared", "undeclared"])
+@pytest.mark.parametrize("writer", ["codec", "class", "untyped", "node"])
+def test_zone_changes_nothing_else_for_untyped_readers_of_a_json_codec(writer: str, undeclared: dict[str, str]) -> None:
+    codec, time = JsonCodec(Stall, version=2), datetime(2027, 1, 1, tzinfo=UTC)
+    stall = Stall(None, {7: Player(1, time)}, {Decimal("1.10"): (Decimal(2), time)}, {3, 1})
+    stored = change(codec.pack(stall), None, lambda data: data["stock"]["7"].update(undeclared))
+    expected = unpack_anything(stored)
+    if writer == "node":
+        stored = repack_with_schema(stored, expected | {"at": REWARD_TIME})
+    elif writer == "untyped":
+        stored = change(stored, None, lambda data: data.update(at=REWARD_TIME))
+    else:
+        stored = change(stored, codec if writer == "codec" else Stall, lambda stall: setattr(stall, "at", REWARD_TIME))
+    for kind in Stall, codec, Stall:
+        assert unpack_anything(stored) == expected | {"at": REWARD_TIME}
+        stored = change(Memento.from_bytes(bytes(stored)), kind, lambda stall: earn(stall.stock[7]))
+        expected["stock"]["7"]["gold"] += 1
+    assert unpack_anything(stored) == expected | {"at": REWARD_TIME} and codec.unpack(stored).at.tzinfo is BERLIN
+
+
+@pytest.mark.parametrize("codec_class", [StructCodec, JsonCodec])
+def test_keys_with_the_same_text_are_never_merged(codec_class: Any) -> None:
+    bag = dataclasses.make_dataclass("Bag", [("at", datetime), ("items", dict[int, int])])
+    codec, data = codec_class(bag, version=2), {"at": REWARD_TIME, "items": {1: 7, "1": 1}}
+    stored = repack_with_schema(codec.pack(bag(REWARD_TIME, {})), data)
+    for load in (
+        codec.unpack,
+        lambda stored: unpack_anything(stored, bag),
+        lambda stored: decode_as_saved(stored, codec),
+    ):
+        with pytest.raises(Incompatible, match="1 and '1'"):
+            load(stored)
+    with pytest.raises((Incompatible, Unsavable), match="1 and '1'"):
+        from_plain(data, codec)
+    assert unpack_anything(stored, dict[str, Any]) == data
+    if codec_class is JsonCodec:
+        with pytest.raises(Unsavable, match="1 and '1'"):
+            change(codec.pack(bag(REWARD_TIME, {1: 7})), None, lambda state: state.update(data))
+
+
 def test_codec_of_a_list_keeps_zones_and_the_tuples_in_sets() -> None:
     codec = StructCodec(list[tuple[set, datetime]], name="moves", version=1)
     moves = [({(1, 2), (3, 4)}, REWARD_TIME)]

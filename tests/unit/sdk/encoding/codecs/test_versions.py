@@ -293,3 +293,15 @@ def test_model_with_the_name_of_the_schema_never_loads_the_default_of_a_renamed_
     with pytest.raises(lastgood.Incompatible, match=r"lacks Player\.banned"):
         unpack_anything(saved, pydantic.create_model("Player", banned=(bool, False)))
     assert unpack_anything(saved, pydantic.create_model("Player", blocked=(bool, False))).blocked
+
+
+@pytest.mark.parametrize(
+    "view", [PlayerOut, pydantic.RootModel[PlayerOut], make_dataclass("Summary", [("banned", bool, False)])]
+)
+def test_view_with_an_old_name_never_loads_the_default_beside_the_codec_that_renamed_it(make, view):
+    new = player(blocked=bool, games=int)
+    saved = make(list[new], name="squad", version=2, renamed={"Player.blocked": "banned"}).pack([new(True, 7)])
+    with pytest.raises(lastgood.Incompatible, match=r"lacks \w+\.banned"):
+        unpack_anything(saved, list[view])
+    assert unpack_anything(saved, list[EitherName])[0].banned
+    assert unpack_anything(saved, list[make_dataclass("Record", [("games", int), ("wins", int, 0)])])[0].games == 7

@@ -199,6 +199,14 @@ async def test_load_and_save_without_a_codec_keep_older_classes_out(room, make_c
     assert await room.load(NewGuest) == NewGuest(True)
 
 
+async def test_unrelated_class_does_not_inherit_the_schema_of_its_base(room) -> None:
+    codec = StructCodec(NewGuest, **RENAMING)
+    await room.save(NewGuest(True), codec=codec)
+    await room.save(dataclasses.make_dataclass("Poster", [("title", str)])("x"), base=await room.load(codec))
+    with pytest.raises(Incompatible, match="got a memento of 'poster'"):
+        await room.load(codec)
+
+
 async def test_nested_default_is_not_added_to_a_newer_schema(room: lastgood.Space) -> None:
     stored = {"gold": 1, "gems": 500, "items": [{"name": "axe"}]}
     codec = JsonCodec(Player, version=1)
