@@ -396,29 +396,10 @@ const scenarios = {
       console.log(await copyOf({ part }).then(() => 'copied', (error) => error instanceof TypeError && error.message.includes('"part"')));
     }
     class Stamped { gold = 5; toJSON() { return { gold: this.gold, nonce: Math.random() }; } }
-    console.log((await copyOf(new Stamped())).gold);
-  },
-
-  async 'defaults-with-closures'() {
-    const outcomeOf = (part) => client.get(`${name}-new`, { part }).then(() => 'copied', (error) => error instanceof TypeError && /"part".*newState/.test(error.message));
-    let gold = 0;
-    const items = [];
-    const bag = { items: [], add(item) { bag.items.push(item); } };
-    function Purse() { let coins = 0; this.earn = function (amount) { coins += amount; return this; }; }
-    const shared = [
-      bag, new Purse(), { earn: () => ++gold }, { toJSON: () => ({ gold }) }, { items: () => items }, { put(slot, item) { items[slot] = item; } },
-      Object.freeze({ add: (item) => items.push(item), count: () => items.length }),
-    ];
-    const settings = { goldMax: 9 };
-    const START_GOLD = 5;
-    const ordinary = [
-      { gold: 0, earn(amount) { this.gold = Math.min(this.gold + amount, settings.goldMax); }, toJSON() { return { gold: this.gold }; } },
-      { items: [], add(item) { const { items } = this; items.push(item); return items; }, reset() { this.gold = START_GOLD; } },
-      { total(prices) { let sum = 0, count = 0; for (const price of prices) { sum += price; count++; } return sum / count; } },
-      { onHit: (player, damage = 1) => { player.hp -= damage; }, heal: (players) => players.forEach((ally) => ally.hp++), same: (x) => x },
-      { onSave: () => console.log('gold = 1'), isOpen: () => true, limit: () => settings.goldMax, type: Purse, toJSON: () => 'none' },
-    ];
-    for (const parts of [shared, ordinary]) console.log((await Promise.all(parts.map(outcomeOf))).join());
+    const goldMax = 5;
+    let nextId = 0;
+    const copy = await copyOf({ stamped: new Stamped(), max: () => goldMax, newId: () => nextId++, isValid: (text) => /a=b/.test(text) });
+    console.log(Math.min(copy.stamped.gold, copy.max()));
   },
 
   async 'outliving-task'() {

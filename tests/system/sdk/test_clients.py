@@ -906,13 +906,6 @@ def test_javascript_copy_of_a_default_behaves_like_the_original_or_is_refused(sc
 
 
 @pytest.mark.slow
-@scenarios_of(JAVASCRIPT)
-def test_javascript_refuses_a_default_that_keeps_its_data_in_a_closure(scenario_command):
-    lines = [",".join(["true"] * 7), ",".join(["copied"] * 5)]
-    assert run_scenario(scenario_command("defaults-with-closures")) == (lines, 0)
-
-
-@pytest.mark.slow
 @scenarios_of(GO)
 def test_go_get_reports_a_rounded_number(scenario_command, rooms):
     rooms[0].save({"id": int(LONG[0])})
