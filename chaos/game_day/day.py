@@ -32,6 +32,7 @@ from lastgood_server.chaos.game_day.incidents import Incidents
 from lastgood_server.chaos.game_day.operator import EventFailed, Operator
 from lastgood_server.chaos.game_day.plans import Plan
 from lastgood_server.chaos.game_day.record import Deploy, GameRecord
+from lastgood_server.chaos.game_day.sessions import Sessions
 from lastgood_server.chaos.game_day.traffic import PREFIX, REQUEST_TIMEOUT_S, WORLD_PREFIX, Traffic
 from lastgood_server.chaos.timeline import SERVICE
 from lastgood_server.tools.local import LocalClusterError
@@ -89,6 +90,7 @@ class GameDay:
         self._incidents = Incidents(drill, operator, record, self._update_endpoints)
         self._history_checks = HistoryChecks(drill, operator, record, traffic)
         self._backups = BackupRunner(drill, operator, record)
+        self._sessions = Sessions(drill)
         self._checks = FinalChecks(plan, drill, record, traffic, http)
         self._cloud = Cloud(drill) if plan.is_in_cloud else None
         self._completed_events: Counter[str] = Counter()
@@ -106,6 +108,7 @@ class GameDay:
                 await self._cloud.slow_down()
             async with self._traffic.connections, asyncio.TaskGroup() as group:
                 group.create_task(self._traffic.run(self._plan.slowdown))
+                group.create_task(self._sessions.run(lambda: self._traffic.is_stopping))
                 await self._history_checks.use_snapshots()
                 await self._back_up_during(group.create_task(self._run_rounds(rounds)))
                 # The recovery is last, because the backups of the new cluster would be pruned separately.
@@ -117,6 +120,7 @@ class GameDay:
                 await self._cloud.end_conditions()
             await self._checks.read_final_states()
             await self._backups.restore_retained()
+            drill.findings.append(await self._sessions.check())
             await self._incidents.wait_for_history()
             await self._checks.sample_old_versions()
             drill.findings.append(await self._checks.compare_nodes())
