@@ -1,20 +1,22 @@
 """An operator undoes a TTL that was too short, and repairs spaces of which some have expired."""
 
+import json
 import re
 import shlex
 from datetime import UTC, datetime, timedelta
 from itertools import count
+from urllib.request import Request, urlopen
 
 import pytest
 
 import lastgood
 import lastgood.sync
-from lastgood.api.requests import UndoRepair
 from lastgood.client.deleting import retention
 from tests.system.users import User
 from tests.waiting import until
 
 pytestmark = pytest.mark.cluster
+JSON_HEADERS = {"Content-Type": "application/json"}
 PREFIXES = (f"cart{number}:" for number in count(1))
 
 
@@ -80,7 +82,7 @@ def test_restore_sets_keeps_or_removes_the_deadline(store, prefix):
     assert (space.expired, space.overdue, bool(space.expires)) == (False, False, True)
 
 
-def test_repair_and_its_undo_ignore_expired_spaces(store, prefix):
+def test_repair_and_its_undo_ignore_expired_spaces(running, store, prefix):
     names = [prefix + name for name in ("expired", "live", "reused")]
     for name in names:
         store.put(name, {"gold": 17}, ttl="1h")
@@ -101,7 +103,9 @@ def test_repair_and_its_undo_ignore_expired_spaces(store, prefix):
 
     expire_now(store, *names[1:])
     store.put(names[2], {"gold": 5}, ttl="1h")
-    assert store.ask(UndoRepair(name=repair_name, dry_run=True)).left == {}
+    undo = Request(f"{running.endpoints[0]}/v1/repairs/{repair_name}/undo", b'{"dry_run": true}', JSON_HEADERS)
+    with urlopen(undo) as response:
+        assert json.load(response)["left"] == {}
     assert store.undo_repair(repair_name).left == {}
 
 
