@@ -19,7 +19,7 @@ from lastgood_server.tools.backups.begin import (
     restart_as_full,
 )
 from lastgood_server.tools.backups.digest_tables import put_tables, stream_base_of
-from lastgood_server.tools.backups.documents import VERSION, Backup, backup_prefix, life_number, rfc3339
+from lastgood_server.tools.backups.documents import Backup, backup_prefix, backup_version, life_number, rfc3339
 from lastgood_server.tools.backups.objects import ObjectNotFound, ObjectTooLarge
 from lastgood_server.tools.backups.parts import put_stream
 from lastgood_server.tools.backups.progress import report_transfer
@@ -103,7 +103,7 @@ async def _upload(
     else:
         life = life_number(await repository.backups(handle.name), header.uid, info.created)
     return Backup(
-        version=VERSION,
+        version=backup_version(header.expires),
         id=intent.id,
         space=handle.name,
         uid=header.uid,
@@ -126,4 +126,5 @@ async def _upload(
         cluster=pending.owner.name,
         cluster_key=pending.owner.key,
         max_pages=info.max_pages,
+        expires=header.expires,
     )

@@ -17,6 +17,7 @@ from lastgood_server.wal.checks import invariant
 
 MAGIC: Final = b"LGPK"
 VERSION: Final = 1
+VERSION_WITH_DEADLINES: Final = 2  # only for an index; releases that would lose the deadlines refuse it
 SECTION_HEADER: Final = Struct(">4sHI16s")  # magic, version, body length, digest
 invariant(SECTION_HEADER.size == 26, "docs/internals/format.md, packs", size=SECTION_HEADER.size)
 PACK_BYTES: Final = 8 << 20  # a pack is full at this `weight`
@@ -47,7 +48,8 @@ def encode_pack(items: Sequence[PackItem]) -> tuple[list[PackedBackup], bytes, b
     backups = [
         msgspec.structs.replace(backup, bytes=len(contents) * weight(backup) // total_weight) for backup, _ in items
     ]
-    index = _encode_section(backups)
+    version = VERSION_WITH_DEADLINES if any(backup.expires for backup in backups) else VERSION
+    index = _encode_section([list(backup.stored_fields().values()) for backup in backups], version)
     return backups, index, index + contents
 
 
@@ -79,8 +81,8 @@ def seal_section(body: bytes, version: int = VERSION) -> bytes:
     return SECTION_HEADER.pack(MAGIC, version, len(body), _digest((version.to_bytes(2), body))) + body
 
 
-def _encode_section(rows: object) -> bytes:
-    return seal_section(zstandard.compress(msgspec.msgpack.encode(rows)))
+def _encode_section(rows: object, version: int = VERSION) -> bytes:
+    return seal_section(zstandard.compress(msgspec.msgpack.encode(rows)), version)
 
 
 def _decode_section[T](raw: bytes, section_type: type[T]) -> T:
@@ -88,8 +90,8 @@ def _decode_section[T](raw: bytes, section_type: type[T]) -> T:
     body = raw[SECTION_HEADER.size :]
     if seal_section(body, version) != raw:
         raise DamagedStream("its contents do not match its digest")
-    if version != VERSION:
-        raise NewerStream(f"it has unsupported version {version}, expected {VERSION}")
+    if version not in (VERSION, VERSION_WITH_DEADLINES):
+        raise NewerStream(f"it has unsupported version {version}, expected at most {VERSION_WITH_DEADLINES}")
     try:
         nbytes = zstandard.frame_content_size(body)
         if not 0 <= nbytes <= SECTION_BYTES_MAX:

@@ -95,6 +95,8 @@ async def _existing_parts(outgoing: OutgoingStream, objects: ObjectStorage, pref
         except ObjectNotFound:
             return {}  # without the first part, the others cannot be attributed to a stream
         _check_same_stream(stored_stream, outgoing, objects)
+        if stored_stream.header.expires != outgoing.header.expires:
+            sizes_by_name.pop(part_name(prefix, _FIRST_PART), None)  # it has the header, so it must be stored again
     return {numbers_by_name[name]: nbytes for name, nbytes in sizes_by_name.items()}
 
 
@@ -110,7 +112,10 @@ async def _claim_prefix(outgoing: OutgoingStream, objects: ObjectStorage, prefix
     try:
         await objects.create(part_name(prefix, _FIRST_PART), body)
     except ObjectExists:
-        _check_same_stream(await open_parts(objects, prefix), outgoing, objects)
+        stored_stream = await open_parts(objects, prefix)
+        _check_same_stream(stored_stream, outgoing, objects)
+        if stored_stream.header.expires != outgoing.header.expires:
+            await objects.put(part_name(prefix, _FIRST_PART), body)
 
 
 def _missing_ranges(existing_parts: dict[int, int], part_count: int) -> list[tuple[int, int]]:

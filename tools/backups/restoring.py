@@ -26,9 +26,16 @@ _CHAIN_HASHER: Final = blake3(derive_key_context="lastgood 2026 backup chain v1"
 class Chain:
     """Reads a full backup and its incremental backups in order, as a single stream."""
 
-    def __init__(self, sources: list[PartsSource], *, drill: bool = False, max_pages: int | None = None) -> None:
+    def __init__(
+        self,
+        sources: list[PartsSource],
+        *,
+        drill: bool = False,
+        max_pages: int | None = None,
+        expires: str | None = None,
+    ) -> None:
         last_header = sources[-1].header
-        self.header = msgspec.structs.replace(last_header, base=None)
+        self.header = msgspec.structs.replace(last_header, base=None, expires=expires)
         hasher = _CHAIN_HASHER.copy()
         if drill:
             # A drill (test restore) deletes its hidden space, so it must not share one with a real restore.
@@ -90,6 +97,7 @@ async def restore(
     name: str | None,
     replace: bool,
     drill: bool,
+    ttl: str | None = None,
     progress: Progress | None = None,
 ) -> tuple[lastgood.Snapshot, ReceiveResult | None]:
     """Restores a backup as the space `name`. Raises BackupNotFound, ObjectNotFound, and the errors of `receive`.
@@ -97,10 +105,10 @@ async def restore(
     A `drill` only restores it into a hidden space, verifies the root, and deletes that space.
     """
     chain = await repository.read_chain(backup.space, backup.id)
-    source = Chain(await _open_all(repository, chain), drill=drill, max_pages=backup.max_pages)
+    source = Chain(await _open_all(repository, chain), drill=drill, max_pages=backup.max_pages, expires=backup.expires)
     async with report_transfer(store, "restore", source, repository.objects.location, progress) as reporter:
         snapshot, received = await receive(
-            store, source, name=name, replace=replace, publish=not drill, progress=reporter.progress
+            store, source, name=name, replace=replace, ttl=ttl, publish=not drill, progress=reporter.progress
         )
     if drill:
         cluster = await store.home(name or backup.space)

@@ -5,6 +5,7 @@ import json
 import tracemalloc
 
 import pytest
+from msgspec import UNSET
 
 from lastgood_server.tools import documents
 from lastgood_server.tools.documents import BadDocument, Layout, read_documents
@@ -29,8 +30,16 @@ def test_documents_are_read_at_every_chunk_boundary(monkeypatch, text, encoding)
 
 
 def test_exported_names_are_not_escaped_again_and_numbers_keep_their_digits():
-    assert read(b'{"space":"a~40b","etag":"x","state":19.90}', key=None) == [(1, "u:a~40b", b"19.90")]
-    assert read(b'{"id":"a~40b","v":null}', value="v") == [(1, "u:a~7E40b", b"null")]
+    assert read(b'{"space":"a~40b","etag":"x","state":19.90}', key=None) == [(1, "u:a~40b", b"19.90", None)]
+    assert read(b'{"id":"a~40b","v":null}', value="v") == [(1, "u:a~7E40b", b"null", UNSET)]
+
+
+@pytest.mark.parametrize("expires", ["1800000000", '"30m"', '"2027-01-31T12:00:00"'])
+def test_export_with_an_invalid_deadline_is_rejected(expires):
+    row = f'{{"space":"a","state":1,"expires":{expires}}}'.encode()
+    with pytest.raises(BadDocument, match="field 'expires'"):
+        read(row, key=None)
+    assert read(row, key="space")[0].expires is UNSET
 
 
 def test_prefix_of_an_export_is_prepended_to_the_key():
@@ -86,14 +95,14 @@ def test_row_with_one_field_of_a_state_is_imported_only_with_an_explicit_key():
     row = b'{"space":"a","etag":"x","changed":null,"state":{"language":"en"},"partial":true}'
     with pytest.raises(BadDocument, match="line 1: this row is partial"):
         read(row, key=None)
-    assert read(row, key="space", value="state") == [(1, "u:a", b'{"language":"en"}')]
+    assert read(row, key="space", value="state") == [(1, "u:a", b'{"language":"en"}', UNSET)]
     with pytest.raises(BadDocument, match="would replace the whole state of 'a'"):
         list(read_documents(io.BytesIO(row), Layout("space", "state")))
 
 
 def test_key_and_value_are_paths_unless_a_field_has_that_name():
     row = b'{"_id": {"$oid": "65a1"}, "a": {"b": 1, "c/d": 19.90}, "a/b": 2}'
-    assert read(row, key="_id/$oid", value="/a/c~1d") == [(1, "u:65a1", b"19.90")]
+    assert read(row, key="_id/$oid", value="/a/c~1d") == [(1, "u:65a1", b"19.90", UNSET)]
     assert read(row, key="a/b")[0].space == "u:2"
     for key, reason in [("_id", "give a path"), ("_id/oid", "'_id' has no field 'oid'"), ("/a/b/c", "fields: none")]:
         with pytest.raises(BadDocument, match=reason):

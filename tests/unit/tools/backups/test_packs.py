@@ -7,20 +7,30 @@ from datetime import timedelta
 from pathlib import Path
 
 import pytest
+import zstandard
 from msgspec.structs import asdict, replace
 
 from lastgood_server.tools.backups.deleting import delete
-from lastgood_server.tools.backups.documents import PackedBackup
-from lastgood_server.tools.backups.pack_format import Content, decode_pack, encode_pack, seal_section
+from lastgood_server.tools.backups.documents import Backup, PackedBackup, decode_document
+from lastgood_server.tools.backups.pack_format import (
+    SECTION_HEADER,
+    Content,
+    decode_pack,
+    encode_pack,
+    index_section,
+    seal_section,
+)
 from lastgood_server.tools.backups.packs import Packs
 from lastgood_server.tools.backups.repository import Repository
 from lastgood_server.tools.backups.retiring import retire
 from lastgood_server.tools.backups.unpacking import read_packed_content
 from lastgood_server.tools.streams.format import DamagedStream, NewerStream
+from tests.golden_files import assert_golden
 from tests.tiers import slow_after
-from tests.unit.tools.streams.memory_repository import NOW, Killed, Memory, backup, identity
+from tests.unit.tools.streams.memory_repository import NOW, Killed, Memory, backup, identity, store
 
 GOLDEN = Path(__file__).parents[3] / "golden" / "streams" / "pack.bin"
+EXPIRES = "2026-11-22T10:30:00.000Z"
 
 
 def item(space, number):
@@ -35,6 +45,35 @@ def test_golden_pack_is_decoded():
         assert [(replace(one, bytes=1), content) for one, content in decode_pack(raw)] == items
 
 
+def test_pack_without_deadlines_has_the_released_format():
+    def version_and_index(pack):
+        return pack[4:6], zstandard.decompress(index_section(pack)[SECTION_HEADER.size :])
+
+    golden_pack = GOLDEN.read_bytes()
+    assert version_and_index(encode_pack(decode_pack(golden_pack))[2]) == version_and_index(golden_pack)
+
+
+def test_pack_with_a_deadline_has_version_2():
+    session, content = item("b", 2)
+    items = [item("a", 1), (replace(session, version=2, expires=EXPIRES), content)]
+    pack = encode_pack(items)[2]
+    assert_golden(GOLDEN.with_name("pack-deadline.bin"), pack, level=14)
+    assert pack[4:6] == b"\x00\x02"
+    assert [(replace(packed, bytes=1), content) for packed, content in decode_pack(pack)] == items
+
+
+async def test_backup_document_has_a_deadline_only_in_version_2():
+    objects = {}
+    repository = Repository(Memory(objects, random.Random(0)))
+    backups = [backup(1, None), replace(backup(2, 1), version=2, expires=EXPIRES)]
+    for stored_backup in backups:
+        await store(repository, stored_backup)
+    documents = {name: raw for name, raw in objects.items() if name.endswith("backup.json")}
+    assert [decode_document(name, raw, Backup) for name, raw in documents.items()] == backups
+    assert [b"expires" in raw for raw in documents.values()] == [False, True]
+    assert_golden(GOLDEN.with_name("backup-documents.txt"), b"".join(documents.values()), level=14)
+
+
 def test_changed_or_missing_byte_is_reported_as_corruption():
     raw = GOLDEN.read_bytes()
     for at in range(len(raw)):
@@ -42,8 +81,8 @@ def test_changed_or_missing_byte_is_reported_as_corruption():
             with pytest.raises(DamagedStream) as raised:
                 decode_pack(wrong)
             assert raised.type is DamagedStream
-    with pytest.raises(NewerStream, match="version 2"):
-        decode_pack(seal_section(b"", 2))
+    with pytest.raises(NewerStream, match="version 3"):
+        decode_pack(seal_section(b"", 3))
 
 
 async def race(seed):

@@ -25,6 +25,7 @@ from lastgood_server.tools.streams.format import (
     split_frames,
     stream_id,
 )
+from tests.golden_files import assert_golden
 from tests.unit.tools.streams.sample_streams import frames, head, pages, taken
 
 GOLDEN = Path(__file__).parents[3] / "golden" / "streams"
@@ -49,6 +50,16 @@ def test_stream_round_trips(codec: PageCodec, page_size: int) -> None:
 def test_uncompressed_stream_matches_the_golden_file() -> None:
     raw = b"".join(frames(WRITTEN, gaps=True))
     assert (GOLDEN / "raw.lgs").read_bytes() == raw, "written differently now: that needs a new version"
+
+
+def test_deadline_changes_only_the_header_frame() -> None:
+    header = head(1, expires="2026-11-22T10:30:00.000Z")
+    encoded_frames = frames(header)
+    assert_golden(GOLDEN / "deadline.lgs", b"".join(encoded_frames), level=14)
+    assert taken(b"".join(encoded_frames))[0] == header
+    assert encoded_frames[1:] == frames(head(1))[1:]
+    with pytest.raises(DamagedStream, match="invalid stream header"):
+        taken(encode_stream_header(head(1, expires="2026-11-22T10:30:00")))
 
 
 @pytest.mark.parametrize("name", ["lz4.lgs", "zstd.lgs"])
@@ -128,8 +139,8 @@ def test_lengths_are_bounded_before_anything_is_read() -> None:
 
 def test_newer_version_is_reported_as_unsupported() -> None:
     raw = bytearray(encode_stream_header(head(1)))
-    raw[5] = 2
-    with pytest.raises(NewerStream, match="version 2"):
+    raw[5] = 3
+    with pytest.raises(NewerStream, match="version 3"):
         taken(bytes(raw))
 
 
