@@ -39,6 +39,9 @@ def sample_node_gauges(
     metrics.set("undo_bytes", registry.undo_index.bytes)
     metrics.set("undo_disk_bytes", undo.bytes_allocated_with_spare)
     metrics.set("spaces", len(registry.by_name))
+    metrics.set("spaces_with_deadline", registry.deadlines.space_count)
+    metrics.set("expiry_backlog_seconds", (registry.deadlines.backlog_ms(registry.now_ms) or 0) / 1000)
+    metrics.counters["spaces_expired"] = registry.deadlines.expired_count
     metrics.set("snapshots", registry.spaces.snapshots)
     metrics.set("updates_open", len(registry.updates.open))
     metrics.set("sessions", len(registry.idempotency.sessions))

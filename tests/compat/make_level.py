@@ -91,6 +91,8 @@ async def fill(endpoints: list[str]) -> dict[str, Any]:
         states["table-1"] = {"now": {"bet": 6}}
 
         await store.create_index("room-", "gold")
+        await store.put("session", {"user": "ann"}, ttl=10**9)
+        deadlines = {"session": (await store.space_info("session")).expires}
 
         spaces = {}
         for name in ("past", "room-7", "room-8", "room-1029", "table-1"):
@@ -106,6 +108,7 @@ async def fill(endpoints: list[str]) -> dict[str, Any]:
         "undo": deleting.undo,
         "epochs": epochs,
         "indexes": {"room-": ["gold"]},
+        "deadlines": deadlines,
     }
 
 

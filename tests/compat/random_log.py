@@ -94,7 +94,7 @@ class RandomLog:
             7: [self.write_jointly, self.write_jointly],
             8: [self.put, self.put, self.delete_and_put],
             9: [self.temporary_snapshots, self.choose_baseline, self.add_during_update],
-            14: [self.rollback_one_key, self.change_index],
+            14: [self.rollback_one_key, self.change_index, self.expire, self.write_with_ttl, self.create_with_ttl],
         }  # fmt: skip
 
     def fill(self, entries: int) -> Replay:
@@ -442,6 +442,21 @@ class RandomLog:
         index = max(1, self.registry.kv.meta.newest - self.rng.randrange(10))
         key = self.rng.choice(("k", *sorted(self.registry.kv.rows)))
         return self.rng.choice((ops.RollbackKeyOp, ops.UndoKeyOp))(key, index, self.caller())
+
+    def ttl_ms(self) -> int:
+        return self.rng.choice((1, 500, 5_000, 86_400_000))
+
+    def expire(self) -> ops.LogOperation:
+        if self.maybe(True, 0.1):
+            return ops.ExpireIfDueOp(self.name())
+        return ops.ExpireOp(self.name(), self.maybe(self.ttl_ms(), 0.8), self.ident())
+
+    def write_with_ttl(self) -> ops.LogOperation:
+        tx_type = self.rng.choice((ops.ExpiringTx, ops.ExpiringCreatingTx))
+        return tx_type(self.name(), self.writes(), self.ident(), ttl_ms=self.maybe(self.ttl_ms(), 0.8))
+
+    def create_with_ttl(self) -> ops.LogOperation:
+        return ops.ExpiringCreateOp(self.name(), self.ident(), ttl_ms=self.ttl_ms())
 
     def change_index(self) -> ops.LogOperation:
         prefix, fields = self.rng.choice(PREFIXES), self.rng.sample("abcdefghijk", self.rng.randint(1, 6))

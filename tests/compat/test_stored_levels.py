@@ -47,6 +47,8 @@ async def go_on(endpoints: list[str], facts: dict[str, Any]) -> None:
 
         assert {one.name: one.epoch async for one in store.spaces(prefix="rewound-")} == facts.get("epochs", {})
         assert {index.prefix: index.fields for index in await store.indexes()} == facts.get("indexes", {})
+        for name, expires in facts.get("deadlines", {}).items():
+            assert (await store.space_info(name)).expires == expires
         if "undo" in facts:
             assert (await store.rollback(to=facts["undo"])).lost == []
             assert await store.get("match-2") == {"score": 2}

@@ -21,6 +21,14 @@ def test_trades_preserve_the_total_amount_of_gold(seed: int) -> None:
     assert seed or verdict.counts["trades"]  # in some seeds, the feature level is too low for most of the run
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(8))
+def test_spaces_expire_as_the_model_predicts(seed: int) -> None:
+    verdict = run_seed(seed, 3, deadlines=True)
+    assert not verdict.violations
+    assert seed or verdict.counts["expired"]
+
+
 def test_five_node_cluster_preserves_invariants() -> None:
     """This seed rolls a prefix back to an update of named spaces, while another one of them is in an open update."""
     verdict = run_seed(1, 5)

@@ -39,6 +39,8 @@ QUICK = {
     "clean-rollback": "6 rollback",
     "torn-tx": "6 all or nothing",
     "split-trade": "6 trades",
+    "queue-lost": ("2", "6"),
+    "overdue-found": ("2", "4", "6"),
     "event-dropped": "2 events",
     "own-level": "2 apply",
     "keys-lost": ("2 equal roots", "8"),

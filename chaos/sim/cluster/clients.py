@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
 from lastgood_server.chaos.sim.cluster.answers import code_of
+from lastgood_server.chaos.sim.cluster.deadlines import use_deadlines
 from lastgood_server.chaos.sim.cluster.keys import use_keys
 from lastgood_server.chaos.sim.cluster.many import PREFIXES, use_many
 from lastgood_server.chaos.sim.cluster.planned import use_planned
@@ -146,7 +147,7 @@ class SimClient:
         elif code in ("stale_epoch", "conflict", "precondition_failed"):
             yield from self.read(seen)
 
-    def write(self, seen: Seen, pad_bytes: int = 0) -> Wait:
+    def write(self, seen: Seen, pad_bytes: int = 0, **extra_args: Any) -> Wait:
         rng, work = self.rng, self.work
         pad_bytes = pad_bytes or work.world.scenario.padding_bytes
         values = {r: work.value() for r in rng.sample(range(REGISTERS), rng.choice((1, 1, 1, 2, 3)))}
@@ -155,7 +156,7 @@ class SimClient:
         writes = [{"offset": offset_of(r), "data": encode(value)} for r, value in values.items()]
         if pad_bytes:
             writes.append({"offset": PAGE * FAR_PAGE, "data": rng.randbytes(64) * (pad_bytes // 64)})
-        args: dict[str, Any] = {"writes": writes, "tx_id": tx_id}
+        args: dict[str, Any] = {"writes": writes, "tx_id": tx_id, **extra_args}
         condition: dict[str, Any] = {}
         if rng.random() < 0.25:
             said["if_lvc"] = condition["lvc"] = max(0, seen.lvc - rng.choice((0, 0, 0, 1)))
@@ -330,6 +331,9 @@ class SimClient:
     def planned(self, seen: Seen) -> Wait:
         """A rollback that the leader plans."""
         yield from use_planned(self, seen, self.rng.choice(self.work.players))
+
+    def deadlines(self, seen: Seen) -> Wait:
+        yield from use_deadlines(self, seen)
 
     def keys(self, seen: Seen) -> Wait:
         """Not about a space."""

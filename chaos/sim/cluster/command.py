@@ -6,6 +6,7 @@ python -m lastgood_server.chaos.sim.cluster --fleet --seeds 0:500
 python -m lastgood_server.chaos.sim.cluster --history --seeds 0:500
 python -m lastgood_server.chaos.sim.cluster --archive --seeds 0:500
 python -m lastgood_server.chaos.sim.cluster --trades --seeds 0:500
+python -m lastgood_server.chaos.sim.cluster --deadlines --seeds 0:500
 """
 
 import argparse
@@ -36,6 +37,7 @@ SUMMARY_COUNTERS: Final = (
     "moved",
     "archived",
     "trades",
+    "expired",
 )
 DETAILED_FAILURES_MAX: Final = 5
 PRINTED_VIOLATIONS_MAX: Final = 3  # per seed
@@ -55,11 +57,13 @@ class ClusterJob(NamedTuple):
     history: bool = False  # Concentrate on membership changes.
     archive: bool = False  # Concentrate on reads of old versions.
     trades: bool = False  # Concentrate on atomic saves.
+    deadlines: bool = False  # Let spaces expire.
 
     @property
     def command(self) -> str:
         """Returns the command that reproduces this run."""
         modes = {"--fleet": self.fleet, "--history": self.history, "--archive": self.archive, "--trades": self.trades}
+        modes["--deadlines"] = self.deadlines
         options = "".join(f" {flag}" for flag, is_enabled in modes.items() if is_enabled)
         if self.plant:
             options += f" --plant {self.plant}"
@@ -74,9 +78,8 @@ def run_job(job: ClusterJob, *, loud: bool = False) -> Verdict:
             return run_fleet(job.seed, job.nodes, plant=job.plant, loud=loud)
         history = job.history or layer == "history"
         archive = job.archive or layer == "archive"
-        return run_seed(
-            job.seed, job.nodes, plant=job.plant, history=history, archive=archive, trades=job.trades, loud=loud
-        )
+        modes = {"history": history, "archive": archive, "trades": job.trades, "deadlines": job.deadlines}
+        return run_seed(job.seed, job.nodes, plant=job.plant, **modes, loud=loud)
     except Exception as error:
         if loud:
             raise
@@ -170,6 +173,7 @@ def main(argv: list[str] | None = None) -> int:
         "--history", action="store_true", help="many changes of members while clients write; default: 1 to 5 founders"
     )
     parser.add_argument("--trades", action="store_true", help="clients trade gold with atomic saves")
+    parser.add_argument("--deadlines", action="store_true", help="clients give spaces short TTLs")
     parser.add_argument(
         "--archive", action="store_true", help="nodes keep archives, clients ask for old moments; default: 3 or 1 nodes"
     )
@@ -190,6 +194,7 @@ def main(argv: list[str] | None = None) -> int:
             arguments.history,
             arguments.archive,
             arguments.trades,
+            arguments.deadlines,
         )
 
     node_counts = arguments.nodes or [None]

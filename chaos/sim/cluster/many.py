@@ -149,7 +149,7 @@ class ManyTruth:
         fresh = [space for space in self.below(moment.prefix, 0, moment.high) if space.uid not in then]
         if returned is not None:
             fresh = [space for space in self.below(moment.prefix) if space.uid in returned]
-        back = [space for space in self.gone if space.uid in then]
+        back = [space for space in self.gone if space.uid in then and not truth.deadlines.is_overdue(space.uid)]
         heirs = [truth.living[space.name] for space in back if space.name in truth.living]  # now have their names
         made = list({space.uid: space for space in fresh + heirs}.values())
         if asked.keep_new:

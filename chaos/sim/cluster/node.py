@@ -41,7 +41,8 @@ class SimNode:
         scenario = world.scenario
         drift = scenario.clock_drift
         origin_s, rate = rng.uniform(0, 1000), 1 + rng.uniform(-drift, drift)
-        self.clock = NodeClock(world.timeline, origin_s=origin_s, rate=rate, is_set=scenario.archive_bytes > 0)
+        is_set = scenario.archive_bytes > 0 or scenario.deadlines > 0
+        self.clock = NodeClock(world.timeline, origin_s=origin_s, rate=rate, is_set=is_set)
         self.disk = self._new_disk()
         self.up = False
         self.paused = self.stopping = False

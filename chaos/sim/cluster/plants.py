@@ -7,6 +7,7 @@ takes to detect each plant, and which rule it violates.
 from typing import Final
 
 from lastgood_server.chaos.sim.cluster import (  # noqa: F401 - importing these registers their plants
+    deadlines,
     guards,
     plants_archive,
     plants_consensus,

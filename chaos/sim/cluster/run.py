@@ -9,6 +9,7 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from lastgood_server.chaos.sim.cluster.checker import Checker
+from lastgood_server.chaos.sim.cluster.deadlines import shrink_limits
 from lastgood_server.chaos.sim.cluster.judge import incomplete, judge_history, judge_nodes, unsettled
 from lastgood_server.chaos.sim.cluster.members import Operator
 from lastgood_server.chaos.sim.cluster.nemesis import Nemesis
@@ -16,7 +17,14 @@ from lastgood_server.chaos.sim.cluster.patches import Patches
 from lastgood_server.chaos.sim.cluster.planting import INSTALLS, KILLS, LAGGARDS, SHORT
 from lastgood_server.chaos.sim.cluster.plants import PLANTS
 from lastgood_server.chaos.sim.cluster.rooms import RoomsWorkload
-from lastgood_server.chaos.sim.cluster.scenario import MEDIUM_BYTES, Scenario, draw, draw_archive, draw_history
+from lastgood_server.chaos.sim.cluster.scenario import (
+    MEDIUM_BYTES,
+    Scenario,
+    draw,
+    draw_archive,
+    draw_history,
+    with_deadlines,
+)
 from lastgood_server.chaos.sim.cluster.trades import TradesWorkload, decode_in_process
 from lastgood_server.chaos.sim.cluster.trials import Trials
 from lastgood_server.chaos.sim.cluster.workload import Workload
@@ -62,6 +70,7 @@ def run_seed(
     history: bool = False,
     archive: bool = False,
     trades: bool = False,
+    deadlines: bool = False,
     loud: bool = False,
 ) -> Verdict:
     """Runs one seed on `nodes` founders, with a planted bug if one is named. `history`: about changes of members.
@@ -69,6 +78,8 @@ def run_seed(
     with ExitStack() as stack:
         scenario = (draw_archive if archive else draw_history if history else draw)(seed, nodes, plant)
         scenario = replace(scenario, trades=trades)
+        if deadlines:
+            scenario = with_deadlines(scenario, seed)
         if plant is not None:
             PLANTS[plant].plant(stack)
             scenario = replace(scenario, **PLANTS[plant].sizes)
@@ -92,9 +103,11 @@ def run_seed(
         _size_appends(patches, scenario)
         _size_archive(patches, world)
         decode_in_process(patches)
+        shrink_limits(patches, seed)
         run.nemesis.damage_pages(patches)
         checker.transfers.observe(patches)
         run.go()
+        checker.counts["expired"] = checker.truth.deadlines.expired_count
         trace = world.fingerprint()
     return Verdict(seed, world.violations, dict(checker.counts), round(world.time_s, 2), trace)
 

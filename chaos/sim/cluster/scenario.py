@@ -106,6 +106,7 @@ class Scenario:
     updates: float = 0.0  # the weight of updates among client actions; the ordinary weights total about 100
     many: float = 0.0  # the weight of snapshots and rollbacks of many spaces, and of restoring deleted spaces
     planned: float = 0.0  # the weight of rollbacks to a time, and of selected spaces or fields
+    deadlines: float = 0.0  # the weight of setting deadlines and restoring expired spaces; wall clocks are then correct
     keys: float = 0.0  # the weight of key-value requests
     operator: float = MEMBER_CHANGE_PROBABILITY  # the probability that the membership changes during the run
     plans: dict[str, float] | None = None  # replaces the usual weights of the operator's plans (`members.py`)
@@ -209,6 +210,13 @@ def draw_history(seed: int, node_count: int, plant: str | None = None) -> Scenar
         trials=rng.choices([(), ("old_files",), ("slow_leader",), ("slow_election",)], [12, 6, 1, 1])[0],
     )
     return replace(scenario, **LONG_ELECTION_TIMEOUTS) if rng.random() < LONG_ELECTION_PROBABILITY else scenario
+
+
+def with_deadlines(scenario: Scenario, seed: int) -> Scenario:
+    """Adds deadlines, and the updates and rollbacks that interact with them."""
+    rng = random.Random(f"deadlines/{seed}")
+    weights = {"deadlines": rng.choice((8.0, 25.0)), "updates": rng.choice((0.0, 12.0, 25.0))}
+    return replace(scenario, **weights, space_count=rng.choice((2, 5)), planned=0.0, builds=False)
 
 
 def draw_archive(seed: int, node_count: int, plant: str | None = None) -> Scenario:

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
+from lastgood_server.chaos.sim.cluster.deadlines import DeadlinesTruth
 from lastgood_server.chaos.sim.cluster.digest import Look, Memory, encoded_crc
 from lastgood_server.chaos.sim.cluster.keys import KeysTruth
 from lastgood_server.chaos.sim.cluster.many import ManyTruth
@@ -41,6 +42,9 @@ from lastgood_server.node.log.commands import (
     DeleteSnapshotOp,
     DeleteSpaceOp,
     DeleteUnchangedOp,
+    ExpireOp,
+    ExpiringCreateOp,
+    ExpiringTx,
     ExtendUpdateOp,
     GrowUpdateOp,
     Ident,
@@ -142,6 +146,7 @@ class Truth:
         self.many = ManyTruth(self)
         self.planned = PlannedTruth(self)
         self.keys = KeysTruth(self)
+        self.deadlines = DeadlinesTruth(self)
         self.past: PastTruth | None = None  # in runs with an archive
         self.after_entry: Callable[[int, StateMachine], None] = lambda index, machine: None
         self.trades: set[str] = set()  # IDs of committed atomic saves
@@ -173,11 +178,12 @@ class Truth:
         self._expected, self._deleted = {}, set()
         implied = len(self.implied)
         self.updates.is_disk_full = command.is_disk_full
-        self.updates.count_downtime(command)
+        self.deadlines.begin_entry(index, command, self.updates.count_downtime(command))
         self.updates.expire(index, machine)
         touched.update(self._touched)
         for operation, outcome in zip(command.operations, outcomes, strict=True):
             self._touched = set()
+            self.deadlines.begin_operation(index, operation)
             if self.past is not None:
                 self.past.begin(operation, command.wall_ms, machine)
             self._operation(index, operation, outcome, machine)
@@ -207,6 +213,7 @@ class Truth:
             self._bad("6 many", f"after entry {index} {late} have yet to go back, and have no turn")
         self.planned.note(index, command.wall_ms)
         self.updates.look(index, machine, shown)
+        self.deadlines.look(index, machine)
         self.keys.look(index, machine)
         self.after_entry(index, machine)
         self._before_s = self._now_s()
@@ -305,6 +312,12 @@ class Truth:
             self._stages.setdefault(operation.stage, {})[operation.part] = operation.writes
         elif kind is Tx:
             self._tx(index, operation, outcome)
+        elif kind is ExpiringTx:
+            self._tx(index, operation, outcome)
+            if isinstance(outcome, TxDone):
+                self.deadlines.requested(index, operation.space, operation.ttl_ms, outcome)
+        elif kind is ExpireOp:
+            self.deadlines.requested(index, operation.space, operation.ttl_ms, outcome)
         elif kind is JointTx and not isinstance(outcome, Refusal):
             self.trades.add(operation.tx_id)
             for part, (name, _, epoch, lvc) in zip(operation.parts, outcome.versions, strict=True):
@@ -313,14 +326,16 @@ class Truth:
             self._rollback(index, operation, outcome, machine)
         elif kind is RecallOp and isinstance(outcome, RollbackDone):
             self._recall(index, operation, outcome)
-        elif kind is CreateSpaceOp and isinstance(outcome, SpaceDone) and outcome.created:
+        elif kind in (CreateSpaceOp, ExpiringCreateOp) and isinstance(outcome, SpaceDone) and outcome.created:
             self._create(index, operation, outcome)
+            if kind is ExpiringCreateOp:
+                self.deadlines.requested(index, operation.space, operation.ttl_ms, outcome)
         elif kind in DELETES and not isinstance(outcome, Refusal):
             self._epoch_first(index, operation, outcome)
             self._check_etag(index, getattr(operation, "etag", None), self.living[operation.space])
             self.many.set_aside(self.living[operation.space])
         elif kind is RestoreSpaceOp:
-            self.many.restored(index, operation, outcome)
+            self._restore(index, operation, outcome)
         elif kind is PurgeOp:
             self.many.purged()
         elif kind is RaiseLevel:
@@ -497,10 +512,23 @@ class Truth:
                 space.alive[identity] = (False, due_ms)
         space.before = 0
 
+    def _restore(self, index: int, restore: RestoreSpaceOp, outcome: Any) -> None:
+        if (
+            isinstance(outcome, Refusal)
+            and outcome.code == "update_in_progress"
+            and self.updates.has_left(restore.space)
+        ):
+            return  # it may have lost the snapshot that it needs to rejoin its update
+        self.many.restored(index, restore, outcome)
+        if isinstance(outcome, SpaceDone) and (space := self.living.get(restore.space)) is not None:
+            self.updates.rejoin(space)
+            self.deadlines.restored(space)
+
     def _create(self, index: int, create: CreateSpaceOp, outcome: SpaceDone) -> None:
         info = outcome.info
         if info.uid in self.spaces:
             truth = self.many.made_again(index, outcome)
+            self.deadlines.recreated(info.uid)
             if info.lvc != truth.lvc:
                 args = {"values": dict(enumerate(ZEROS)), "epoch": None, "if_lvc": None}
                 self._roll_back(index, truth, "write", args, {"lvc": info.lvc, "epoch": info.epoch})

@@ -7,7 +7,7 @@ turn is the product's business: here all of them are what they have to be right 
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
 from msgspec import UNSET
@@ -53,6 +53,7 @@ class UpdateTruth:
     high: int = 0
     state: str = OPEN
     promised: bool = False
+    left: dict[int, int] = field(default_factory=dict)  # like `spaces`: expired ones that rejoin it if restored
 
     def covers(self, name: str) -> bool:
         return self.prefix is not None and name.startswith(self.prefix) and hash_of(name) < self.high
@@ -74,8 +75,8 @@ class UpdatesTruth:
 
     # ---------------------------------------------------------------- an entry
 
-    def count_downtime(self, command: Command) -> None:
-        """Brings deadlines forward by the time between two entries, if the cluster was off in between."""
+    def count_downtime(self, command: Command) -> int:
+        """Brings deadlines forward by the time between two entries, if the cluster was off. Returns that time."""
         off_ms = max(0, command.wall_ms - self._wall_ms)
         if off_ms or command.wall_ms // 1000 != self._wall_ms // 1000:
             self._wall_ms = command.wall_ms
@@ -83,6 +84,8 @@ class UpdatesTruth:
             for update in self.open.values():
                 if not update.promised:
                     update.due_ms = max(self._truth.now_ms, update.due_ms - off_ms)
+            return off_ms
+        return 0
 
     def expire(self, index: int, machine: StateMachine) -> None:
         """Rolls back the updates that are due at the start of the entry, before any of its operations."""
@@ -132,6 +135,22 @@ class UpdatesTruth:
     def holds(self, space: SpaceTruth) -> bool:
         """Whether an open update goes back with that space, which may be deleted."""
         return any(space.uid in one.spaces for one in self.open.values())
+
+    def leave(self, space: SpaceTruth) -> None:
+        """The space expires, and no abort restores it."""
+        for update in self.open.values():
+            if (lvc := update.spaces.pop(space.uid, None)) is not None:
+                if update.prefix is not None:
+                    update.left[space.uid] = lvc
+                self._truth.released(space.uid)
+
+    def has_left(self, name: str) -> bool:
+        return any(self._truth.spaces[uid].name == name for update in self.open.values() for uid in update.left)
+
+    def rejoin(self, space: SpaceTruth) -> None:
+        for update in self.open.values():
+            if space.uid in update.left:
+                update.spaces[space.uid] = update.left.pop(space.uid)
 
     def beside(self, prefix: str, low: int = 0, high: int = EVERY, but: int = 0) -> list[int]:
         """Open updates for which no other one than `but` can be over that share of the spaces below the prefix."""
@@ -265,3 +284,4 @@ class UpdatesTruth:
         del self.open[update.id]
         for uid in update.spaces:
             self._truth.released(uid)
+            self._truth.deadlines.end_update(uid, is_rollback=how != "confirmed")

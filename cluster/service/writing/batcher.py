@@ -249,22 +249,52 @@ class EntryTimestamper:
     count twice.
     """
 
-    def __init__(self, monotonic_ms: Callable[[], float], *, is_paused: bool = False) -> None:
+    def __init__(
+        self,
+        monotonic_ms: Callable[[], float],
+        *,
+        is_paused: bool = False,
+        log_time: Callable[[], tuple[int, int]] = lambda: (0, 0),
+    ) -> None:
+        """`log_time` returns the newest timestamp in the applied log, and the sum of the downtime that it records."""
         self._monotonic_ms = monotonic_ms
+        self._log_time = log_time
         self.is_paused = is_paused
         self._log_ms = 0  # the newest timestamp seen in the applied log
+        self._downtime_ms = 0
         self._base_ms = 0  # the time of this clock at `_base_monotonic_ms`
         self._base_monotonic_ms = monotonic_ms()
+        self._resumed_monotonic_ms: float | None = None
         self.last_ms = 0  # the newest timestamp issued by this node
+
+    def set_resumed(self, *, is_resumed: bool) -> None:
+        """Records that this node is writing a `RESUMED` entry now, or that it no longer leads."""
+        self._resumed_monotonic_ms = self._monotonic_ms() if is_resumed else None
 
     def unpause(self) -> None:
         """Starts a paused clock, because the cluster is known to be running."""
-        if self.is_paused:
-            self.is_paused = False
-            self._base_monotonic_ms = self._monotonic_ms()
+        if not self.is_paused:
+            return
+        self.is_paused = False
+        self._base_monotonic_ms = self._monotonic_ms()
+        if self._resumed_monotonic_ms is not None:  # the time for replaying the journal has passed since that entry
+            self._restart_from_log()
+            self._base_monotonic_ms = self._resumed_monotonic_ms
+
+    def _restart_from_log(self) -> None:
+        self._log_ms, self._downtime_ms = self._log_time()
+        self._base_ms = self.last_ms = self._log_ms
+        self._base_monotonic_ms = self._monotonic_ms()
+
+    def _exclude_new_downtime(self) -> None:
+        """If this node kept running while the others were down, its clock has counted the downtime too."""
+        _, downtime_ms = self._log_time()
+        if downtime_ms != self._downtime_ms:
+            self._restart_from_log()
 
     def sync_to_log(self, log_ms: int) -> None:
         """Synchronizes with another leader. Called periodically with the newest timestamp in the applied log."""
+        self._exclude_new_downtime()
         if log_ms != self._log_ms:
             self._log_ms = self._base_ms = log_ms
             self._base_monotonic_ms = self._monotonic_ms()
@@ -279,9 +309,11 @@ class EntryTimestamper:
 
     def now_ms(self) -> int:
         """Returns the current time, without binding later timestamps to it."""
+        self._exclude_new_downtime()
         return self._base_ms + (0 if self.is_paused else int(self._monotonic_ms() - self._base_monotonic_ms))
 
     def timestamp_ms(self) -> int:
-        """Returns the timestamp for a new entry. It never decreases."""
-        self.last_ms = max(self.last_ms, self.now_ms())
+        """Returns the timestamp for a new entry. It never decreases, unless the log has recorded downtime."""
+        now_ms = self.now_ms()
+        self.last_ms = max(self.last_ms, now_ms)
         return self.last_ms

@@ -25,12 +25,15 @@ from lastgood_server.node.checkpoint.rows import (
     verify_and_strip_checksum,
 )
 from lastgood_server.node.log.commands import (
+    RESUMED,
     UNCOMPRESSED_MARKER,
     AbortUpdateOp,
     Authored,
     CreateIndexOp,
     CreateSpaceOp,
     DeleteSpaceOp,
+    ExpireOp,
+    ExpiringCreateOp,
     Key,
     KvOp,
     KvStep,
@@ -47,6 +50,7 @@ from lastgood_server.node.log.commands import (
     TakeSnapshotsOp,
     Tick,
     Tx,
+    encode_command,
     pack_pages,
 )
 from lastgood_server.node.log.levels import (
@@ -109,6 +113,8 @@ def test_level_1_rows_match_golden_file(tmp_path):
         "author",
         "author_use",
         "clock",
+        "deadline",
+        "prior_deadline",
         "forgotten_label",
         "index",
         "update_tenant",
@@ -261,6 +267,16 @@ def test_index_declarations_match_golden_file(tmp_path):
     node.apply(CreateIndexOp("", ["gold"]), now_ms=1_000)
     node.checkpoint()
     assert_golden(GOLDEN.parent / "checkpoint-indexes.txt", listing(node, ("index", "key")), level=14)
+
+
+def test_deadlines_match_golden_file(tmp_path):
+    node = DurableNode(str(tmp_path / "n"), [], level=14)
+    node.apply(ExpiringCreateOp("expired", Key("k", b"f" * 16), ttl_ms=5), CreateSpaceOp("added"), now_ms=1_000)
+    node.apply(OpenUpdateOp("v2", 60_000, ["expired", "added"]), ExpireOp("added", 30_000), now_ms=1_000)
+    node.apply_raw(encode_command([Tick()], stamp_ms=RESUMED, wall_ms=node.machine.wall_ms + 700))
+    node.checkpoint()
+    rows = listing(node, ("deadline", "prior_deadline", "update", "key"))
+    assert_golden(GOLDEN.parent / "checkpoint-deadlines.txt", rows, level=14)
 
 
 def test_retired_fences_match_golden_file(tmp_path, monkeypatch):

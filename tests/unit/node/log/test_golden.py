@@ -31,6 +31,11 @@ from lastgood_server.node.log.commands import (
     DeleteSnapshotOp,
     DeleteSpaceOp,
     DeleteUnchangedOp,
+    ExpireIfDueOp,
+    ExpireOp,
+    ExpiringCreateOp,
+    ExpiringCreatingTx,
+    ExpiringTx,
     ExtendUpdateOp,
     GrowUpdateOp,
     GuardedCreateOp,
@@ -334,6 +339,20 @@ def test_encoding_of_index_declarations_is_stable():
     ]
     raw = encode_command(operations, stamp_ms=1, wall_ms=2)
     assert_golden(GOLDEN / "command-indexes.bin", raw, level=14)
+    assert decode_command(raw).operations == operations
+
+
+def test_encoding_of_deadlines_is_stable():
+    writes = [(0, memoryview(b"abc"))]
+    operations = [
+        ExpiringTx("a", writes, epoch=3, owner=2, ttl_ms=1_800_000),
+        ExpiringCreatingTx("a", writes, size=3, if_empty=True, if_note_crc=0, ttl_ms=None),
+        ExpiringCreateOp("a", WithCaller("ci"), during_update="v2", ttl_ms=1),
+        ExpireOp("a", 10**12, WithCaller("ci"), epoch=3),
+        ExpireIfDueOp("a"),
+    ]
+    raw = encode_command(operations, stamp_ms=1, wall_ms=2)
+    assert_golden(GOLDEN / "command-deadlines.bin", raw, level=14)
     assert decode_command(raw).operations == operations
 
 
