@@ -125,6 +125,12 @@ const LaterSaves = ({ author, count, last, problem, disabled, onExtend }) => (pr
       ${formatExactTime(last, clock.now())}. Damage from after the period is not rolled back.${" "}
       <button type="button" disabled=${disabled} onClick=${() => onExtend(last)}>Extend the period</button></span>`}</p>`;
 
+/** Separates the last warnings of a report, which explain the counts in its `deadlines`, from the others. */
+function splitWarnings({ warnings = [], deadlines = [] }) {
+  const otherCount = warnings.length - deadlines.flatMap(({ existing, expired }) => [existing, expired]).filter(Boolean).length;
+  return [warnings.slice(0, otherCount), warnings.slice(otherCount)];
+}
+
 /** The result of a rollback, with a button that undoes it. */
 function Result({ result, body, previewReport, onClose }) {
   const [isUndoing, setUndoing] = useState(false);
@@ -137,7 +143,9 @@ function Result({ result, body, previewReport, onClose }) {
   const without = [...new Set([result, previewReport].flatMap((report) => report.without ?? []))];
   const skipped = { ...previewReport.skipped, ...result.skipped };
   const { incomplete, notice } = previewReport;
-  const { warnings } = result.warnings?.length ? result : previewReport;
+  const [resultWarnings] = splitWarnings(result);
+  const [previewWarnings, deadlineWarnings] = splitWarnings(previewReport);
+  const warnings = [...resultWarnings.length > 0 ? resultWarnings : previewWarnings, ...deadlineWarnings];
   return html`<${Dialog} title="Roll back" onClose=${onClose}>
     <p class="good" role="status" id="taken-back">${summarizeResult(result, body)}</p>
     <${SnapshotTime} ...${result} />

@@ -55,8 +55,10 @@ class EvictionOrder:
             self._unranked_groups.add(group)
             if (step_count := step_count + 1) % STEPS_PER_SLICE == 0:
                 yield
-        while self._unranked_groups:
-            self._rank(self._unranked_groups.pop())
+        # The set is replaced because it never shrinks, and one that was large once would stay slow to search.
+        unranked_groups, self._unranked_groups = self._unranked_groups, set()
+        for group in unranked_groups:
+            self._rank(group)
             if (step_count := step_count + 1) % STEPS_PER_SLICE == 0:
                 yield
 
