@@ -456,6 +456,8 @@ class RandomLog:
         return tx_type(self.name(), self.writes(), self.ident(), ttl_ms=self.maybe(self.ttl_ms(), 0.8))
 
     def create_with_ttl(self) -> ops.LogOperation:
+        if self.maybe(True, 0.3):
+            return ops.ExpiringRestoreOp(self.name(), self.ident(), ttl_ms=self.maybe(self.ttl_ms(), 0.8))
         return ops.ExpiringCreateOp(self.name(), self.ident(), ttl_ms=self.ttl_ms())
 
     def change_index(self) -> ops.LogOperation:

@@ -39,6 +39,7 @@ from lastgood_server.node.log.commands import (
     KvStep,
     OpenSessionOp,
     OpenUpdateOp,
+    PurgeOp,
     RaiseLevel,
     Replacement,
     ReplacePartsOp,
@@ -115,6 +116,7 @@ def test_level_1_rows_match_golden_file(tmp_path):
         "clock",
         "deadline",
         "prior_deadline",
+        "purge",
         "forgotten_label",
         "index",
         "update_tenant",
@@ -277,6 +279,16 @@ def test_deadlines_match_golden_file(tmp_path):
     node.checkpoint()
     rows = listing(node, ("deadline", "prior_deadline", "update", "key"))
     assert_golden(GOLDEN.parent / "checkpoint-deadlines.txt", rows, level=14)
+
+
+def test_purges_match_golden_file(tmp_path):
+    node = DurableNode(str(tmp_path / "n"), [], level=14)
+    node.apply(
+        ExpiringCreateOp("session:1", ttl_ms=5), CreateSpaceOp("guild-1"), DeleteSpaceOp("guild-1"), now_ms=1_000
+    )
+    node.apply(PurgeOp(), now_ms=2_000)
+    node.checkpoint()
+    assert_golden(GOLDEN.parent / "checkpoint-purges.txt", listing(node, ("purge",)), level=14)
 
 
 def test_retired_fences_match_golden_file(tmp_path, monkeypatch):

@@ -35,6 +35,7 @@ from lastgood_server.node.log.commands import (
     ExpireOp,
     ExpiringCreateOp,
     ExpiringCreatingTx,
+    ExpiringRestoreOp,
     ExpiringTx,
     ExtendUpdateOp,
     GrowUpdateOp,
@@ -350,6 +351,7 @@ def test_encoding_of_deadlines_is_stable():
         ExpiringCreateOp("a", WithCaller("ci"), during_update="v2", ttl_ms=1),
         ExpireOp("a", 10**12, WithCaller("ci"), epoch=3),
         ExpireIfDueOp("a"),
+        ExpiringRestoreOp("a", WithCaller("ci"), 5, "v2", 60_000),
     ]
     raw = encode_command(operations, stamp_ms=1, wall_ms=2)
     assert_golden(GOLDEN / "command-deadlines.bin", raw, level=14)

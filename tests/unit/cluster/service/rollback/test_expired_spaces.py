@@ -106,6 +106,11 @@ async def test_space_that_expires_during_the_search_is_not_skipped(leader):
     assert (report.changed, report.skipped) == (0, {})
 
 
+async def test_space_without_a_good_state_is_not_skipped_once_it_has_expired(leader):
+    leader.between = lambda: leader.steps and advance(leader, 63_000)
+    assert (await leader.ask(prefix="cart:", where="gold < 99", dry_run=True)).skipped == {}
+
+
 async def test_rollback_is_refused_only_if_spaces_that_are_not_overdue_would_displace_its_deletions(leader):
     leader.registry.deleted_spaces_max = 1
     create(leader, "cart:new", 9_000)
