@@ -3,6 +3,8 @@
 import json
 import shutil
 import subprocess
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
 from itertools import count
 
@@ -17,6 +19,7 @@ from lastgood_server.tools.streams import deadlines, incoming, sinks
 from tests.compat.releases import LAST, environ_of
 from tests.system.conftest import create_cluster
 from tests.system.users import User
+from tests.unit.tools.backups.bucket_server import KEY_ID, SECRET, serving
 from tests.waiting import until
 
 pytestmark = pytest.mark.cluster
@@ -29,6 +32,15 @@ slow = pytest.mark.slow
 def store(user):
     with lastgood.sync.connect(user.endpoints, timeout_s=60) as store:
         yield store
+
+
+@pytest.fixture
+def bucket(monkeypatch):
+    with serving() as server:
+        monkeypatch.setenv("AWS_ACCESS_KEY_ID", KEY_ID)
+        monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", SECRET)
+        monkeypatch.setenv("AWS_ENDPOINT_URL", server.url)
+        yield
 
 
 @pytest.fixture
@@ -218,6 +230,31 @@ def test_space_that_expires_during_a_backup_is_no_error(site, monkeypatch, is_na
 
 
 @slow
+@only("packed", "standalone", "export")
+def test_busy_session_store_is_copied_and_restored(site):
+    stopped = threading.Event()
+
+    def log_in():
+        with lastgood.sync.connect(site.user.endpoints, timeout_s=60) as store:
+            for number in count():
+                store.put(f"{site.prefix}login-{number % 60}", {"visit": number}, ttl=0.01 * (1 + number % 97))
+                if stopped.wait(0.01):
+                    return
+
+    with ThreadPoolExecutor(1) as pool:
+        logins = pool.submit(log_in)
+        try:
+            for _ in range(4):
+                site.copy()
+        finally:
+            stopped.set()
+        logins.result()
+    site.lose()
+    site.restore("--replace")
+    until(lambda: site.hours_left() == {"profile": None, "session": 2}, "a login has become permanent")
+
+
+@slow
 @only("standalone", "stream")
 def test_interrupted_replacement_is_completed_by_the_same_command(site, monkeypatch):
     site.copy()
@@ -281,9 +318,9 @@ def test_incremental_stream_brings_its_deadline(site):
 
 @slow
 @only("stream")
-@pytest.mark.parametrize("target", ["file", "directory/"])
+@pytest.mark.parametrize("target", ["file", "directory/", "s3://bucket/stream"])
 @pytest.mark.parametrize("hours", [None, 5])
-def test_resumed_stream_has_the_current_deadline(site, monkeypatch, target, hours):
+def test_resumed_stream_has_the_current_deadline(site, bucket, monkeypatch, target, hours):
     site.store.space(site.session).snapshot(label="sent")
     command = ("send", f"{site.session}@sent", target)
     with monkeypatch.context() as patched:

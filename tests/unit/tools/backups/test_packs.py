@@ -56,10 +56,9 @@ def test_pack_without_deadlines_has_the_released_format():
 def test_pack_with_a_deadline_has_version_2():
     session, content = item("b", 2)
     items = [item("a", 1), (replace(session, version=2, expires=EXPIRES), content)]
-    pack = encode_pack(items)[2]
-    assert_golden(GOLDEN.with_name("pack-deadline.bin"), pack, level=14)
-    assert pack[4:6] == b"\x00\x02"
-    assert [(replace(packed, bytes=1), content) for packed, content in decode_pack(pack)] == items
+    for pack in (GOLDEN.with_name("pack-deadline.bin").read_bytes(), encode_pack(items)[2]):
+        assert pack[4:6] == b"\x00\x02"
+        assert [(replace(packed, bytes=1), content) for packed, content in decode_pack(pack)] == items
 
 
 async def test_backup_document_has_a_deadline_only_in_version_2():

@@ -263,7 +263,7 @@ async def test_foreign_and_corrupt_documents_are_reported() -> None:
         (append_document_checksum(msgspec.json.encode(one)).replace(b'"lvc":0', b'"lvc":1'), DamagedStream),
         (append_document_checksum(b"{"), DamagedStream),
         (append_document_checksum(b"[]"), DamagedStream),
-        (append_document_checksum(msgspec.json.encode(msgspec.structs.replace(one, version=2))), NewerStream),
+        (append_document_checksum(msgspec.json.encode(msgspec.structs.replace(one, version=3))), NewerStream),
         (append_document_checksum(msgspec.json.encode(msgspec.structs.replace(one, id="../../x"))), DamagedStream),
         (append_document_checksum(msgspec.json.encode(msgspec.structs.replace(one, space="b"))), DamagedStream),
     ):
