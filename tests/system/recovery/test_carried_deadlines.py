@@ -9,12 +9,15 @@ import lastgood
 import lastgood.sync
 from lastgood.conventions.fleet_map import new_map
 from lastgood_server.tools.cli.extensions.fleets import fleet_split
-from tests.system.recovering import recover
-from tests.system.recovery.test_cluster_restore import connect, restore, save
-from tests.system.users import User
+from tests.system.recovering import recover, restore, save
+from tests.system.users import PATIENCE_S, User
 from tests.waiting import until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+
+
+def connect(*endpoints: str) -> lastgood.sync.Store:
+    return lastgood.sync.connect(endpoints, timeout_s=PATIENCE_S, unreachable_s=PATIENCE_S)
 
 
 def deadlines(store: lastgood.sync.Store) -> dict[str, str | None]:

@@ -15,8 +15,7 @@ import lastgood
 import lastgood.sync
 from lastgood.api.operation import CLUSTER
 from lastgood_server.cluster.config import split_address
-from lastgood_server.tools.local import LocalCluster
-from tests.system.recovering import edit, set_cluster
+from tests.system.recovering import edit, restore, save, set_cluster
 from tests.system.users import PATIENCE_S, User
 from tests.waiting import until
 
@@ -33,24 +32,6 @@ def request(url: str, method: str, state: bytes | None = None, **headers: str) -
         connection.request(method, "/v1/spaces/room/state", state, {"Content-Type": "application/json", **headers})
         response = connection.getresponse()
         return response.status, response.headers["ETag"]
-
-
-def save(production: LocalCluster, directory: Path) -> None:
-    config = production.folder / "n1" / "node.toml"
-    User(production, production.folder).run("cluster", "save", directory, "--config", config)
-
-
-def restore(directory: Path, cluster: LocalCluster, cluster_id: str, *options: str) -> None:
-    """Empties the nodes, and follows the printed steps up to the start of the first node."""
-    cluster.stop()
-    for node in cluster.nodes:
-        shutil.rmtree(node.data)
-    User(cluster, cluster.folder).run(
-        "cluster", "restore", directory, "--data", cluster.node("n1").data, "--as", cluster_id, *options
-    )
-    set_cluster(cluster, "n1", cluster_id)
-    cluster.start(["n1"])
-    cluster.wait_ready(node_ids=["n1"])
 
 
 def test_copy_is_independent_and_successor_takes_over(started, tmp_path: Path) -> None:
