@@ -215,7 +215,7 @@ def draw_history(seed: int, node_count: int, plant: str | None = None) -> Scenar
 def with_deadlines(scenario: Scenario, seed: int) -> Scenario:
     """Adds deadlines, and the updates and rollbacks that interact with them."""
     rng = random.Random(f"deadlines/{seed}")
-    weights = {"deadlines": rng.choice((8.0, 25.0)), "updates": rng.choice((0.0, 12.0, 25.0))}
+    weights: dict[str, Any] = {"deadlines": rng.choice((8.0, 25.0)), "updates": rng.choice((0.0, 12.0, 25.0))}
     return replace(scenario, **weights, space_count=rng.choice((2, 5)), planned=0.0, builds=False)
 
 
