@@ -44,6 +44,8 @@ def sample_node_gauges(
     metrics.counters["spaces_expired"] = registry.deadlines.expired_count
     metrics.set("snapshots", registry.spaces.snapshots)
     metrics.set("updates_open", len(registry.updates.open))
+    metrics.set("locks", len(registry.locks.table.rows))
+    metrics.set("lock_holders", len(registry.locks.lease_by_holder))
     metrics.set("sessions", len(registry.idempotency.sessions))
     metrics.set("idempotency_keys", len(registry.idempotency.keys))
     metrics.set("idempotency_used_ratio", registry.idempotency.used_ratio)

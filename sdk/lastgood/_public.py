@@ -87,6 +87,7 @@ from lastgood.errors import Indexing as Indexing
 from lastgood.errors import Installing as Installing
 from lastgood.errors import InternalError as InternalError
 from lastgood.errors import LastgoodError as LastgoodError
+from lastgood.errors import Locked as Locked
 from lastgood.errors import MemoryLimit as MemoryLimit
 from lastgood.errors import MethodNotAllowed as MethodNotAllowed
 from lastgood.errors import MissingBase as MissingBase

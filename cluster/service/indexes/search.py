@@ -7,6 +7,7 @@ sorts it. Otherwise, a ranking would be unsorted or would lose a leader whose sc
 
 import asyncio
 from collections import deque
+from collections.abc import Callable
 from typing import Final
 
 from msgspec import Struct
@@ -50,6 +51,7 @@ class IndexSearch:
     ) -> None:
         """`is_selective` means that the index covers the whole condition, so nearly all candidates match."""
         self.rows: deque[PinnedRow] = deque()
+        self.is_omitted: Callable[[str], object] = lambda name: False  # such a space is not even pinned
         self._plan = plan
         self._barrier = barrier
         self._keys = keys
@@ -97,7 +99,8 @@ class IndexSearch:
         while self._unpinned and now() < until_s:
             cursor, indexed_version = self._unpinned[-1]
             name = cursor.partition("-")[2] if is_ordered else cursor
-            if name not in self._seen_names and (state := self._keys.pin(name)) is not None:
+            is_wanted = name not in self._seen_names and not self.is_omitted(name)
+            if is_wanted and (state := self._keys.pin(name)) is not None:
                 row = PinnedRow(cursor, name, state, self._versions.changed_ms(state.uid))
                 self._seen_names.add(name)
                 if is_ordered and version_of(state) != indexed_version:

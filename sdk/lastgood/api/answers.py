@@ -13,6 +13,7 @@ from lastgood.api.events import *  # noqa: F403
 from lastgood.api.fields import *  # noqa: F403
 from lastgood.api.indexes import *  # noqa: F403
 from lastgood.api.keys import *  # noqa: F403
+from lastgood.api.locks import *  # noqa: F403
 from lastgood.api.many_states import *  # noqa: F403
 from lastgood.api.repairs import *  # noqa: F403
 from lastgood.api.rollbacks import *  # noqa: F403

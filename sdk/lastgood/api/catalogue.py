@@ -7,6 +7,7 @@ from lastgood.api.operation import Operation
 
 _NAMES: Final = (
     "keys spaces states rollbacks events cluster consul fields many_states repairs routes snapshots updates indexes"
+    " locks"
 )
 SUBJECTS: Final = [import_module(f"lastgood.api.{name}") for name in _NAMES.split()]
 OPERATIONS: Final[list[Operation]] = [

@@ -30,6 +30,7 @@ _ROWS: Final = (
     ErrorCode("stale_epoch", 409, "Stale epoch"),
     ErrorCode("update_in_progress", 409, "Update in progress"),
     ErrorCode("idempotency_conflict", 409, "Idempotency key already used"),
+    ErrorCode("locked", 409, "Locked"),
     ErrorCode("pinned", 409, "Snapshot pinned"),
     ErrorCode("skipped", 409, "Request skipped because of a bug in lastgood"),
     ErrorCode("gone", 410, "No longer retained"),

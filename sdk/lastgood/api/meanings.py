@@ -66,7 +66,10 @@ COMMON_DESCRIPTIONS: Final = {
     "ttl_s": "Seconds until the snapshot expires, or null for no expiry.",
     "tx_id": "Name of the transaction, supplied by the client or assigned by the cluster.",
     "uid": "Unique number of the space. A later space with the same name has a different UID.",
-    "owner": "Number of the space's owner, if it has one: see `POST …/owner`.",
+    "owner": (
+        "Number of the space's owner (see `POST …/owner`), or token of its lock. The request is refused with "
+        "`stale_epoch` unless it is current."
+    ),
     "undo_bytes": "Bytes of before-images to keep, so that the space can roll back to any version in them.",
     "wire_bytes": "Bytes that crossed the network, after compression.",
 }

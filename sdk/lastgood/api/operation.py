@@ -99,6 +99,8 @@ Moment = Annotated[str, Meta(min_length=1, max_length=192)]  # docs/rollback.md,
 Reason = Annotated[str, Meta(max_length=1024)]
 Notice = str | UnsetType  # reports the snapshots that the request evicted, if any, and how to keep them
 TtlS = Annotated[float, Meta(ge=1, le=1e9)]
+# Seconds of silence after which a holder is lost. With a lower minimum, a busy machine would be considered dead.
+LostS = Annotated[float, Meta(ge=0.5, le=3_600)]
 Limit = Annotated[int, Meta(ge=1, le=1000)]
 Consistency = Literal["linearizable", "stale"]
 

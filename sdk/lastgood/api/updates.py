@@ -14,6 +14,7 @@ from lastgood.api.operation import (
     Holder,
     Label,
     Limit,
+    LostS,
     Names,
     Natural,
     Notice,
@@ -31,8 +32,6 @@ from lastgood.api.rollbacks import RolledBack, Writer
 from lastgood.api.spaces import SPACE
 
 DeadlineS = Annotated[float, Meta(ge=0.01, le=604_800)]  # The authoritative bounds are in node/apply/updates.py.
-# Seconds of silence after which a holder is lost. With a lower minimum, a busy machine would be considered dead.
-LostS = Annotated[float, Meta(ge=0.5, le=3_600)]
 
 
 class UpdateHolder(Struct, frozen=True, forbid_unknown_fields=True):

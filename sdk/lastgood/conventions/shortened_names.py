@@ -23,6 +23,7 @@ PREFIX_REQUESTS: Final = frozenset(
         requests.GetChanges,
         requests.ListAllSnapshots,
         requests.ListDeletedSpaces,
+        requests.ListLocks,
         requests.ListSpaces,
         requests.ListStates,
         requests.OpenUpdates,

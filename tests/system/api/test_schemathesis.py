@@ -34,7 +34,7 @@ CHECKS = [not_a_server_error, status_code_conformance, content_type_conformance,
 CONFIG = schemathesis.Config.from_dict(
     {"checks": {"not_a_server_error": {"expected-statuses": ["2xx", "3xx", "4xx", "501"]}}}
 )
-OPEN_ENDED = {"stream", "getEvents", "listKeys", "getKv", "watchSpaces"}  # a WebSocket; requests that stay open
+OPEN_ENDED = {"stream", "getEvents", "listKeys", "getKv", "watchSpaces", "getLock"}  # these stay open
 
 
 def test_api_conforms_to_its_openapi_document(contract_cluster, api, subtests):
