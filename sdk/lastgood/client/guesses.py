@@ -24,6 +24,7 @@ STORE_GUESSES: Final = {
     "changed(prefix, since=...)": "changes",
     "diff_state(moment) of space(name)": "diff diff_state compare",
     "log(path) of space(name)": "log versions",
+    "lock(name) as a context manager": "acquire acquire_lock mutex lease elect",
     "cluster()": "status health nodes members leader",
     "the command `lastgood backup`": "backup",
 }
@@ -40,6 +41,7 @@ SPACE_GUESSES: Final = {
     "info().version": "version lvc",
     "repair(name, function, names=[space], since=...) of the store": "repair",
     "delete()": "remove",
+    "lock(name) of the store": "lock",
     "expire(name, ttl) of the store": "expire set_ttl touch persist",
     "info().expires": "ttl expires",
 }

@@ -1,0 +1,1 @@
+"""Locks, which elect the one worker that runs a space."""

@@ -1,0 +1,122 @@
+"""Runs a command in a process group that cannot outlive this process, or the call that has started it.
+
+The leader of the group is a *watchdog*, which kills the group when its pipe from this process closes. It also keeps the
+group's ID from being reused.
+
+The group gets the terminal only once it tries to use it, so that a pager in the same pipeline keeps working. Ctrl-Z has
+no effect, because a suspended process could neither keep a lock nor kill the group.
+"""
+
+import asyncio
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from typing import Final
+
+FORWARDED_SIGNALS: Final = (
+    signal.SIGINT,
+    signal.SIGTERM,
+    signal.SIGHUP,
+    signal.SIGQUIT,
+    signal.SIGUSR1,
+    signal.SIGUSR2,
+)
+TERMINAL_SIGNALS: Final = (signal.SIGTTIN, signal.SIGTTOU)  # they stop a background group that uses the terminal
+FOREGROUND_CHECK_S: Final = 0.2
+_WATCHDOG: Final = """
+import os, signal
+signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+os.write(1, b".")
+os.read(0, 1)
+os.killpg(0, signal.SIGKILL)
+"""
+
+
+class CannotStart(Exception):
+    """The command could not be executed. `status` is the exit status that a shell would report."""
+
+    def __init__(self, program: str, error: OSError) -> None:
+        super().__init__(f"cannot run {program}: {error.strerror}")
+        self.status = 127 if isinstance(error, FileNotFoundError) else 126
+
+
+async def run_in_process_group(command: Sequence[str], environment: Mapping[str, str]) -> int:
+    """Returns the command's exit status as a shell would. The group is killed at the end, also after a cancellation."""
+    has_changed = asyncio.Event()
+    with ExitStack() as cleanup:
+        group_id = cleanup.enter_context(_watched_group())
+        cleanup.enter_context(_handling_signals(group_id, has_changed))
+        cleanup.callback(_pass_terminal, group_id, os.getpgrp())
+        try:
+            child = subprocess.Popen(command, env=environment, process_group=group_id, close_fds=False)
+        except OSError as error:
+            raise CannotStart(command[0], error) from None
+        cleanup.callback(child.wait)
+        cleanup.callback(child.kill)  # it may have left the group
+        cleanup.callback(os.killpg, group_id, signal.SIGKILL)
+        child.returncode = await _wait_for_exit(child.pid, group_id, has_changed)
+    return child.returncode if child.returncode >= 0 else 128 - child.returncode
+
+
+@contextmanager
+def _watched_group() -> Iterator[int]:
+    arguments = [sys.executable, "-I", "-S", "-c", _WATCHDOG]
+    with subprocess.Popen(arguments, stdin=subprocess.PIPE, stdout=subprocess.PIPE, process_group=0) as watchdog:
+        if watchdog.stdout is None or not watchdog.stdout.read(1):
+            raise OSError("the process that supervises the command did not start")
+        yield watchdog.pid
+
+
+@contextmanager
+def _handling_signals(group_id: int, has_changed: asyncio.Event) -> Iterator[None]:
+    """A signal that this process ignores, as under `nohup`, stays ignored, also in the command."""
+    loop = asyncio.get_running_loop()
+
+    def forward(signal_number: int) -> None:
+        os.killpg(group_id, signal_number)
+        os.killpg(group_id, signal.SIGCONT)
+
+    handled = [number for number in FORWARDED_SIGNALS if signal.getsignal(number) is not signal.SIG_IGN]
+    for signal_number in handled:
+        loop.add_signal_handler(signal_number, forward, signal_number)
+    # A background job's use of the terminal stops all processes of its pipeline, which must not include this one.
+    ineffective = [signal.SIGTSTP, *TERMINAL_SIGNALS]
+    for signal_number in (signal.SIGCHLD, *ineffective):
+        loop.add_signal_handler(signal_number, has_changed.set)
+    try:
+        yield
+    finally:
+        for signal_number in (signal.SIGCHLD, *handled, *ineffective):
+            loop.remove_signal_handler(signal_number)
+
+
+async def _wait_for_exit(pid: int, group_id: int, has_changed: asyncio.Event) -> int:
+    needs_terminal = False
+    while True:
+        has_changed.clear()
+        changed_pid, status = os.waitpid(pid, os.WNOHANG | os.WUNTRACED)
+        if changed_pid and not os.WIFSTOPPED(status):
+            return os.waitstatus_to_exitcode(status)
+        stop_signal = os.WSTOPSIG(status) if changed_pid else None
+        needs_terminal = needs_terminal or stop_signal in TERMINAL_SIGNALS
+        if stop_signal == signal.SIGTSTP or (needs_terminal and _pass_terminal(os.getpgrp(), group_id)):
+            needs_terminal = False
+            os.killpg(group_id, signal.SIGCONT)
+        with suppress(TimeoutError):  # no signal reports that the shell has moved a running job to the foreground
+            await asyncio.wait_for(has_changed.wait(), FOREGROUND_CHECK_S if needs_terminal else None)
+
+
+def _pass_terminal(from_group_id: int, to_group_id: int) -> bool:
+    """Changes the foreground group of the terminal, and returns True, if there is one and the first group has it."""
+    previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTTOU])
+    try:
+        with suppress(OSError), open("/dev/tty", "rb", buffering=0) as terminal:
+            if os.tcgetpgrp(terminal.fileno()) == from_group_id:
+                os.tcsetpgrp(terminal.fileno(), to_group_id)
+                return True
+        return False
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)
