@@ -8,7 +8,9 @@ import itertools
 from contextlib import ExitStack
 
 import pytest
+from click.testing import CliRunner
 
+from lastgood_server.tools.cli.main import cli
 from lastgood_server.tools.local import NODE_COMMAND, LocalCluster
 from tests.system import forks
 from tests.system.contract_client import Client
@@ -53,6 +55,17 @@ def running(request, tmp_path_factory):
     directory, command = tmp_path_factory.mktemp("running"), getattr(request.module, "NODE_COMMAND", NODE_COMMAND)
     with create_cluster(request, directory, nodes=nodes, settings=settings, command=command).up() as cluster:
         yield cluster
+
+
+@pytest.fixture(scope="module")
+def fleet_urls(tmp_path_factory):
+    """The endpoints of a fleet of two clusters, for the tests of one file."""
+    root = tmp_path_factory.mktemp("fleet")
+    with ExitStack() as stack:
+        urls = {name: stack.enter_context(LocalCluster.create(root / name, nodes=1).up()).endpoints for name in "ab"}
+        words = ["fleet", "create", *(f"{name}={urls[name][0]}" for name in urls), "--endpoints", urls["a"][0]]
+        assert CliRunner().invoke(cli, words).exit_code == 0
+        yield urls["a"]
 
 
 @pytest.fixture

@@ -10,13 +10,23 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
+from click.testing import CliRunner
 
 import lastgood.sync
-from tests.system.sdk.test_ttls import command, name  # noqa: F401
+from lastgood_server.tools.cli.main import cli
 
 pytestmark = pytest.mark.cluster
 LASTGOOD = str(Path(sys.executable).with_name("lastgood"))
 WITH_GRANDCHILD = "sleep 600 & echo $LASTGOOD_LOCK_TOKEN; wait"
+
+
+@pytest.fixture
+def name() -> str:
+    return f"match-{os.urandom(6).hex()}"
+
+
+def command(urls, *words):
+    return CliRunner().invoke(cli, words, env={"LASTGOOD_ENDPOINTS": ",".join(urls)})
 
 
 def lock_command(running, name, *words):

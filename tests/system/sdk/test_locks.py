@@ -10,9 +10,18 @@ import pytest
 
 import lastgood
 from lastgood.api import requests
-from tests.system.sdk.test_ttls import fleet_urls, name, urls  # noqa: F401
 
 pytestmark = pytest.mark.cluster
+
+
+@pytest.fixture(params=["cluster", pytest.param("fleet", marks=pytest.mark.slow)])
+def urls(request, running):
+    return running.endpoints if request.param == "cluster" else request.getfixturevalue("fleet_urls")
+
+
+@pytest.fixture
+def name() -> str:
+    return f"match-{os.urandom(6).hex()}"
 
 
 def count_up(state):

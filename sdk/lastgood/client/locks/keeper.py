@@ -4,8 +4,8 @@ Acquisitions and releases run in background tasks until their outcome is known, 
 Otherwise a live process could keep a lock of which it knows nothing.
 
 All locks with the same `holder_s` share a *lease*, and one heartbeat renews them all. The cluster keeps a lease for at
-least `holder_s` after a heartbeat arrives. The holder counts from when it *sent* the last acknowledged one, and gives up
-earlier, so neither the distance nor a proxy can make it outlast its lease.
+least `holder_s` after a heartbeat arrives. The holder counts from when it *sent* the last acknowledged one, and gives
+up earlier, so neither the distance nor a proxy can make it outlast its lease.
 """
 
 import asyncio
