@@ -14,7 +14,9 @@ def acquire_lock(registry: Registry, operation: AcquireLockOp, wall_ms: int) -> 
     name = operation.name
     if token := registry.lock_token(name):
         detail = f"the lock {name!r} is held" if name in locks.table.rows else f"space {name!r} has an owner"
-        yield Refusal("locked", detail, {"token": token})
+        row = locks.table.rows.get(name)
+        is_own = row is not None and row.lease == locks.lease_by_holder.get(operation.holder)
+        yield Refusal("locked", detail, {"token": token} | ({"lease": row.lease} if row and is_own else {}))
     elif len(locks.table.rows) >= LOCKS_MAX:
         yield Refusal("rate_limited", f"{LOCKS_MAX:,} locks are held, which is the limit of a cluster")
     elif operation.holder not in locks.lease_by_holder and len(locks.lease_by_holder) >= LEASES_MAX:

@@ -27,6 +27,7 @@ from lastgood.api.answers import KeyStep as KeyStep
 from lastgood.api.answers import Leadership as Leadership
 from lastgood.api.answers import ListedSpace as ListedSpace
 from lastgood.api.answers import ListedState as ListedState
+from lastgood.api.answers import LockInfo as LockInfo
 from lastgood.api.answers import Member as Member
 from lastgood.api.answers import NodeStatus as NodeStatus
 from lastgood.api.answers import OtherCluster as OtherCluster
@@ -57,6 +58,7 @@ from lastgood.api.names import space_name as space_name
 from lastgood.api.requests import Policy as Policy
 from lastgood.client.deleting.run import SpacesDeleted as SpacesDeleted
 from lastgood.client.keys import Keys as Keys
+from lastgood.client.locks.blocks import Lock as Lock
 from lastgood.client.releases.changes import TakenBack as TakenBack
 from lastgood.client.releases.checks import CheckFailed as CheckFailed
 from lastgood.client.releases.checks import metric_check as metric_check
@@ -88,6 +90,7 @@ from lastgood.errors import Installing as Installing
 from lastgood.errors import InternalError as InternalError
 from lastgood.errors import LastgoodError as LastgoodError
 from lastgood.errors import Locked as Locked
+from lastgood.errors import LockLost as LockLost
 from lastgood.errors import MemoryLimit as MemoryLimit
 from lastgood.errors import MethodNotAllowed as MethodNotAllowed
 from lastgood.errors import MissingBase as MissingBase

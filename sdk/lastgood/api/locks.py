@@ -91,6 +91,8 @@ class LeaseState(Struct, frozen=True):
 class AcquireLock(Seated, kw_only=True):
     """Tries once to acquire a lock. The error `locked` has the current `token`, with which you can wait for the lock.
 
+    If this `holder` already has the lock, as after an unknown outcome, the error also has its `lease`.
+
     name: Name of the lock, and of the space whose changes it can fence. The space need not exist.
     holder: The process that holds the lock.
     """
