@@ -64,6 +64,10 @@ class LockInfo(Struct, frozen=True):
     program: Name of the holder's program.
     address: Address of that program.
     by: Name of the access token that it used, or null if there was none.
+
+    >>> async with store.lock(room.name) as lock:
+    ...     (await room.info()).lock.token == lock.token
+    True
     """
 
     name: str

@@ -42,9 +42,9 @@ def node() -> Node:
 
 def test_lock_excludes_all_lockers_until_its_own_token_releases_it(node):
     first = node.acquire()
-    for holder in (ANN, BOB):
+    for holder, own_lease in ((ANN, {"lease": first.lease}), (BOB, {})):
         refusal = node.one(ops.AcquireLockOp("a", holder))
-        assert (refusal.code, refusal.extra) == ("locked", {"token": first.token})
+        assert (refusal.code, refusal.extra) == ("locked", {"token": first.token} | own_lease)
     assert node.one(ops.ReleaseLockOp("a", first.token)) == NoResult()
     second = node.acquire(holder=BOB)
     assert LOCK_TOKEN_BASE < first.token < second.token
