@@ -78,4 +78,5 @@ def test_every_request_with_a_prefix_of_names_is_checked() -> None:
         for field in msgspec.structs.fields(struct)
         if field.name == "prefix" and field.type in prefix_types
     }
-    assert with_prefix == PREFIX_REQUESTS
+    # A declaration selects no spaces; the listings that use its index are checked.
+    assert with_prefix == PREFIX_REQUESTS | {requests.CreateIndex, requests.DeleteIndex, requests.ListIndexes}
