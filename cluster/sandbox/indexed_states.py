@@ -33,8 +33,8 @@ def _keys_of(content: bytes, paths: Sequence[Path]) -> list[Key]:
     try:
         state = decode_for_display(content, {path.first_segment for path in paths})
         return [key_of(path.find(state, ())) for path in paths]
-    except _STATE_ERRORS:  # no condition matches a state that cannot be decoded
-        return [None] * len(paths)
+    except _STATE_ERRORS:  # no condition matches a field that cannot be decoded
+        return [None] if len(paths) == 1 else [_keys_of(content, [path])[0] for path in paths]
 
 
 def keys_on_loop(content: bytes, paths: Sequence[Path]) -> list[Key] | None:

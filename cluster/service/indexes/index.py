@@ -5,14 +5,14 @@ and otherwise so rarely that a space which is saved often is not decoded for eve
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Container, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Final
 
 from lastgood_server.cluster.answer import ProblemError
 from lastgood_server.cluster.sandbox.budget import SHORT_TASK_RESERVE_BYTES, SandboxBudget
-from lastgood_server.cluster.sandbox.where import parse_field_path
+from lastgood_server.cluster.sandbox.where import Path, parse_field_path
 from lastgood_server.cluster.service.indexes.state_keys import SLICE_S, StateKeys
 from lastgood_server.cluster.service.indexes.table import IndexTable, Row, version_of
 from lastgood_server.cluster.service.reading.barrier import Barrier
@@ -89,6 +89,10 @@ class Index:
         if self.is_built:
             return 1.0
         return min(0.99, round(self.table.row_count / max(1, self._versions.count(self.prefix)), 2))
+
+    def missing_fields(self, paths: Container[Path]) -> list[str]:
+        """Returns those of the paths that are indexed, but that no state has."""
+        return [path.text for path, column in self.columns.items() if path in paths and self.table.lacks_field(column)]
 
     # ------------------------------------------------------------ changes
 

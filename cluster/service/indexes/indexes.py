@@ -211,10 +211,12 @@ class Indexes:
     ) -> IndexSearch:
         order = None if order_path is None else Order(index.columns[order_path], str(args.order_by).startswith("-"))
         comparisons = () if condition is None else condition.comparisons
+        paths = {order_path, *(part.path for part in comparisons)}
         return IndexSearch(
             Plan(index.table, args.prefix, key_filter, order), self._barrier, self._keys,
             versions=self._machine.version_reader, prefix=args.prefix, after=args.after, order_path=order_path,
             is_selective=all(part.path in index.columns and part.symbol not in ("!=", "<>") for part in comparisons),
+            find_missing_fields=partial(index.missing_fields, paths),
         )  # fmt: skip
 
 

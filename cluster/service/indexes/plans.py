@@ -11,6 +11,8 @@ hexadecimal. Cursors compare as text, because `-` precedes all digits.
 import re
 from typing import Final, NamedTuple
 
+import msgspec
+
 from lastgood_server.cluster.sandbox.index_keys import BOOLEAN, END, Range
 from lastgood_server.cluster.service.indexes.filters import (
     SPANS_MAX,
@@ -23,10 +25,11 @@ from lastgood_server.cluster.service.indexes.filters import (
     sql_tests,
     union,
 )
-from lastgood_server.cluster.service.indexes.table import IndexTable
+from lastgood_server.cluster.service.indexes.table import IndexTable, RewrittenRows
 
 STEP_ROWS_MAX: Final = 2_048
 STEP_TESTS_MAX: Final = 12 * STEP_ROWS_MAX  # a step with a long filter reads fewer rows
+REWRITTEN_ROWS_MIN: Final = 128  # a step examines more of them than a slice of a pass writes, so that it catches up
 AFTER_NAMES: Final = "\x7f"  # follows every character of a name
 ORDERED_CURSOR: Final = re.compile(r"((?:[0-9A-F]{2})+)-([!-~]+)")
 
@@ -65,9 +68,36 @@ class Plan:
         self._rows_max = min(STEP_ROWS_MAX, STEP_TESTS_MAX // self._test.count("+") + 1)
         self._label = "name" if order is None else f"hex({order.column}) || '-' || name"
         self._is_walking = False
+        self._rewritten: RewrittenRows | None = None  # since the previous step of an ordered listing
+        self._start: str | None = None  # the cursor that precedes the first step
 
     def next_step(self, after: str | None, count: int) -> Step:
-        """Returns up to `count` candidates that follow a cursor."""
+        """Returns up to `count` candidates that follow a cursor, and those that a pass has just moved before it."""
+        if self._rewritten is None:
+            step = self._step_after(after, count)
+            if self.order is not None and step.end is not None:
+                self._start = after
+                self._rewritten = RewrittenRows()
+                self._table.observers.add(self._rewritten)
+            return step
+        names = self._rewritten.names
+        name_count = min(len(names), max(self._rows_max, REWRITTEN_ROWS_MIN))
+        moved = self._rows_before(after or "", [names.pop() for _ in range(name_count)])
+        step = Step({}, after) if names else self._step_after(after, count)
+        return Step(moved | step.versions, step.end)
+
+    def _rows_before(self, end: str, names: list[str]) -> dict[str, str]:
+        """Returns the candidates with these names that lie in the part of the listing that the steps have passed."""
+        if not names:
+            return {}
+        source: Parameters = [msgspec.json.encode(names).decode()]
+        versions = self.look_up(("select value from json_each(?)", source), self._start, len(names)).versions
+        return {cursor: version for cursor, version in versions.items() if not self.precedes(end, cursor)}
+
+    def precedes(self, first_cursor: str, second_cursor: str) -> bool:
+        return first_cursor > second_cursor if self._is_descending else first_cursor < second_cursor
+
+    def _step_after(self, after: str | None, count: int) -> Step:
         if not self._is_walking and (source := self._small_source()) is not None:
             return self.look_up(source, after, count)
         self._is_walking = True

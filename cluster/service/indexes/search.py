@@ -2,7 +2,8 @@
 
 The table may lag behind the states, because saves continue while a page is read. An ordered listing therefore takes
 its candidates in *batches*: it pins a whole batch, computes the keys of those that have been saved since, and only then
-sorts it. Otherwise, a ranking would be unsorted or would lose a leader whose score has just risen.
+sorts it. Otherwise, a ranking would be unsorted or would lose a leader whose score has just risen. A space that
+has moved before the end of an earlier batch arrives with a later one, so the listing finally calls `sort_page`.
 """
 
 import asyncio
@@ -12,6 +13,7 @@ from typing import Final
 
 from msgspec import Struct
 
+from lastgood.api.answers import StatePage
 from lastgood_server.cluster.sandbox.index_keys import BOOLEAN
 from lastgood_server.cluster.sandbox.where import Path
 from lastgood_server.cluster.service.indexes.plans import Plan, format_cursor
@@ -48,10 +50,12 @@ class IndexSearch:
         after: str | None,
         order_path: Path | None,
         is_selective: bool,
+        find_missing_fields: Callable[[], list[str]],
     ) -> None:
         """`is_selective` means that the index covers the whole condition, so nearly all candidates match."""
         self.rows: deque[PinnedRow] = deque()
         self.is_omitted: Callable[[str], object] = lambda name: False  # such a space is not even pinned
+        self.find_missing_fields = find_missing_fields
         self._plan = plan
         self._barrier = barrier
         self._keys = keys
@@ -60,6 +64,9 @@ class IndexSearch:
         self._order_path = order_path
         self._is_descending = plan.order is not None and plan.order.is_descending
         self._batch_spaces_min = 1 if is_selective else BATCH_SPACES_MIN
+        self._start = after or None
+        self._passed: str | None = None  # the furthest cursor of the rows that the page has taken from earlier batches
+        self._furthest: str | None = None  # the same, including the current batch
         self._after = after or None  # the end of the previous batch
         self._end: str | None = None  # the end of the current batch
         self._has_last_batch = False
@@ -85,6 +92,12 @@ class IndexSearch:
             self._finish_batch()
             if not self.rows or self.rows[-1].state is None:
                 await asyncio.sleep(0)  # a walk can take many steps
+
+    def sort_page(self, page: StatePage) -> None:
+        """Puts the rows that arrived late in their place, and keeps them from moving the page's cursor back."""
+        if self._order_path is not None and self._passed is not None:
+            page.states.sort(key=lambda row: row.cursor or "", reverse=self._is_descending)
+            page.next = page.next and self._later(self._passed, page.next)
 
     def _start_batch(self, count: int) -> None:
         step = self._plan.next_step(self._after, count)
@@ -115,13 +128,13 @@ class IndexSearch:
         for (row, _), (key,) in zip(saved, all_keys, strict=True):
             if key is not None and key >= BOOLEAN:
                 row.cursor = format_cursor(key, row.name)
-                if self._after is None or self._precedes(self._after, row.cursor):
+                if self._start is None or self._plan.precedes(self._start, row.cursor):
                     self._pinned[row.cursor] = row
 
     def _finish_batch(self) -> None:
         end = self._end
         cursors = sorted(self._pinned, reverse=self._is_descending)
-        while cursors and end is not None and self._precedes(end, cursors[-1]):
+        while cursors and end is not None and self._plan.precedes(end, cursors[-1]):
             cursors.pop()
         self.rows.extend(map(self._pinned.pop, cursors))
         if end is not None and cursors[-1:] != [end]:
@@ -129,8 +142,11 @@ class IndexSearch:
             # A walk also passes spaces outside the prefix, whose names and values a limited token must not learn.
             if name.startswith(self._prefix):
                 self.rows.append(PinnedRow(end, name))
+        self._passed = self._furthest
+        if self.rows:
+            self._furthest = self._later(self._furthest, self.rows[-1].cursor)
         self._after = end
         self._has_last_batch = end is None
 
-    def _precedes(self, first_cursor: str, second_cursor: str) -> bool:
-        return first_cursor > second_cursor if self._is_descending else first_cursor < second_cursor
+    def _later(self, cursor: str | None, other_cursor: str) -> str:
+        return other_cursor if cursor is None or self._plan.precedes(cursor, other_cursor) else cursor

@@ -8,14 +8,13 @@ import msgspec
 
 from lastgood.encoding.frame import FIXED_HEADER_BYTES
 from lastgood.encoding.layout import small
-from lastgood_server.cluster.answer import ProblemError
 from lastgood_server.cluster.sandbox.index_keys import Key
 from lastgood_server.cluster.sandbox.indexed_states import keys_on_loop
 from lastgood_server.cluster.sandbox.tasks import IndexKeys
 from lastgood_server.cluster.sandbox.where import Path
 from lastgood_server.cluster.service.reading.reads import Reads
 from lastgood_server.cluster.service.responses import unwrap
-from lastgood_server.cluster.service.rollback.searches import SearchSandbox, SearchWorker
+from lastgood_server.cluster.service.rollback.searches import SearchSandbox, SearchWorker, UnreadableStateError
 from lastgood_server.cluster.service.saved.contents import CONTENT_BYTES_MAX, StoredState, is_state_header
 from lastgood_server.node.machine import StateMachine
 from lastgood_server.node.reads.pinned import SmallSpace
@@ -99,11 +98,11 @@ class StateKeys:
     async def _in_sandbox(self, contents: list[bytes], paths: Sequence[Path]) -> list[list[Key]]:
         try:
             response = await self._worker.do(IndexKeys(contents, [path.text for path in paths]))
-        except ProblemError as error:
-            if error.is_node_failure:
-                raise
-            # One state has exceeded the sandbox's limits, which must not hide the others.
-            if len(contents) == 1:
-                return [[None] * len(paths)]
-            return [keys for content in contents for keys in await self._in_sandbox([content], paths)]
+        except UnreadableStateError:
+            # One value cannot be read, which must not hide the others. A timeout says nothing about a state.
+            if len(contents) > 1:
+                return [keys for content in contents for keys in await self._in_sandbox([content], paths)]
+            if len(paths) > 1:
+                return [[(await self._in_sandbox(contents, [path]))[0][0] for path in paths]]
+            return [[None]]
         return msgspec.msgpack.decode(response, type=list[list[bytes | None]])

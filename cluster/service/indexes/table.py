@@ -30,6 +30,13 @@ def version_of(state: StoredState) -> str:
     return f"{state.uid}.{state.lvc}"
 
 
+class RewrittenRows:
+    """Collects the names of the rows that are written, for as long as a listing refers to it."""
+
+    def __init__(self) -> None:
+        self.names: set[str] = set()
+
+
 class IndexTable:
     """The table `spaces` has the columns `name`, `version`, `k0`, `k1`, etc. Each key has an index, such as `by_k0`.
 
@@ -38,6 +45,7 @@ class IndexTable:
 
     def __init__(self, field_count: int) -> None:
         self.row_count = 0
+        self.observers: weakref.WeakSet[RewrittenRows] = weakref.WeakSet()
         self._db = apsw.Connection(":memory:")
         # Otherwise, SQLite compiles a statement again whenever one of its parameters could change the plan.
         self._db.config(apsw.SQLITE_DBCONFIG_ENABLE_QPSG, 1)
@@ -70,11 +78,17 @@ class IndexTable:
         query = f"select name as label, version from spaces where name in {_NAMES}"
         return self.select_versions(query, [msgspec.json.encode(names).decode()])
 
+    def lacks_field(self, column: str) -> bool:
+        """Returns whether there are rows, but none with a key in this column."""
+        return self.row_count > 0 and self.select(f"select max({column}) from spaces", []) is None
+
     def put(self, rows: Sequence[Row], new_row_count: int) -> None:
         if rows:
             values = ", ".join([self._placeholders] * len(rows))
             self._db.execute(f"insert or replace into spaces values {values}", [*chain.from_iterable(rows)])
             self.row_count += new_row_count
+            for observer in self.observers:
+                observer.names.update(row[0] for row in rows)
 
     def delete(self, names: Sequence[str]) -> None:
         if names:

@@ -1,6 +1,8 @@
 """Listings during builds, concurrent saves and shortages of memory."""
 
 import asyncio
+from functools import partial
+from random import Random
 
 import pytest
 
@@ -8,6 +10,7 @@ from lastgood_server.chaos.sim.cluster.system import InProcess
 from lastgood_server.cluster.answer import ProblemError
 from lastgood_server.cluster.sandbox.process import SandboxTaskError, SandboxTimeout
 from lastgood_server.cluster.service.indexes import index, indexes, plans, state_keys
+from lastgood_server.cluster.service.indexes.search import IndexSearch
 from lastgood_server.cluster.service.indexes.table import IndexTable
 from lastgood_server.node.log.commands import CreateIndexOp, CreateSpaceOp, DeleteIndexOp, DeleteSpaceOp
 from tests.unit.cluster.service.indexes.node import Node, until
@@ -103,6 +106,49 @@ async def test_saves_after_the_refresh_are_sorted_into_the_page(node, monkeypatc
     assert [row["cursor"] for row in rows] == sorted((row["cursor"] for row in rows), reverse=True)
 
 
+@pytest.mark.parametrize("has_passes", [False, True])
+@pytest.mark.parametrize("order_by", ["rating", "-rating"])
+@pytest.mark.parametrize("limit", [8, 100])
+async def test_page_of_many_batches_keeps_spaces_that_move(node, monkeypatch, has_passes, order_by, limit):
+    monkeypatch.setattr(plans, "STEP_ROWS_MAX", 7)
+    monkeypatch.setattr(plans, "REWRITTEN_ROWS_MIN", 7)
+    node.save(PLAYERS)
+    await node.create_index("p:", "rating")
+    members = [name for name, state in PLAYERS.items() if state["guild"] == "guild 0"]
+    rng = Random(1)
+    fill = IndexSearch.fill
+
+    async def fill_then_save(search, wanted_count):
+        await fill(search, wanted_count)
+        names = rng.sample(members, rng.choice([3, 3, 9]))
+        node.save({name: {"rating": rng.uniform(0, 99), "guild": "guild 0"} for name in names})
+        if has_passes:
+            await node.page("p:", "rating = -1", after="q")
+
+    async def fill_ordered(search, wanted_count):
+        await (fill if search._order_path is None else fill_then_save)(search, wanted_count)
+
+    monkeypatch.setattr(IndexSearch, "fill", fill_ordered)
+    monkeypatch.setattr("lastgood_server.cluster.service.saved.listing.PAGE_TIME_LIMIT_S", 20)
+    page = await node.page("p:", 'guild = "guild 0"', order_by=order_by, limit=limit)
+    sort = partial(sorted, reverse=order_by == "-rating")
+    ratings = [row["state"]["rating"] for row in page["states"]]
+    assert ratings == sort(ratings)
+    if limit < len(members):
+        assert (len(ratings), sort([page["next"], page["states"][-1]["cursor"]])[-1]) == (limit, page["next"])
+    else:
+        assert (sorted(row["space"] for row in page["states"]), page["next"]) == (members, None)
+
+
+async def test_empty_page_names_an_indexed_field_that_no_state_has(node):
+    await node.create_index("p:", "profile.email", "profile/email")
+    assert "notice" not in await node.page("p:", order_by="profile.email")
+    node.save({"p:1": {"profile": {"email": "ann@example.org"}}})
+    for options in {"where": 'profile.email = "ann@example.org"'}, {"order_by": "profile.email"}:
+        assert "profile.email (write paths as a/b)" in (await node.page("p:", **options))["notice"]
+    assert "notice" not in await node.page("p:", 'profile/email = "bob@example.org"')
+
+
 async def test_cursors_never_name_a_space_outside_the_prefix(node, monkeypatch):
     monkeypatch.setattr(plans, "STEP_ROWS_MAX", 3)
     monkeypatch.setattr("lastgood_server.cluster.service.saved.listing.PAGE_TIME_LIMIT_S", 0)
@@ -163,19 +209,35 @@ async def test_old_index_serves_until_the_one_with_more_fields_is_ready(faulty):
     assert len(node.indexes._tasks) == 1
 
 
-@pytest.mark.parametrize("error", [SandboxTimeout("too_large", "slow"), SandboxTaskError("unsupported_media_type", "")])
-async def test_state_that_exceeds_the_sandbox_hides_no_other(faulty, error):
+async def test_state_that_the_sandbox_cannot_read_hides_no_other(faulty):
     node, sandbox = faulty
-    sandbox.error = error
+    sandbox.error = SandboxTaskError("unsupported_media_type", "")
     await node.create_index("p:", "rating")
     assert await node.names("p:", "rating > 98", order_by="-rating") == ["p:other", "p:099"]
 
 
-async def test_failure_of_the_node_is_reported_and_omits_no_state(faulty):
+async def test_field_that_the_sandbox_cannot_read_hides_no_other(faulty, monkeypatch):
     node, sandbox = faulty
-    sandbox.error = SandboxTaskError("memory_limit", "raise the limit")
+    do = sandbox.do
+
+    async def refuse_notes(task):
+        if "notes" in task.fields:
+            raise SandboxTaskError("too_large", "the state needs too much memory")
+        return await do(task)
+
+    monkeypatch.setattr(sandbox, "do", refuse_notes)
+    await node.create_index("p:", "rating", "notes")
+    assert await node.names("p:", "rating = 500") == ["p:large"]
+
+
+@pytest.mark.parametrize(
+    "error", [SandboxTaskError("memory_limit", "raise the limit"), SandboxTimeout("too_large", "raise the limit")]
+)
+async def test_failure_of_the_node_is_reported_and_omits_no_state(faulty, error):
+    node, sandbox = faulty
+    sandbox.error = error
     node.apply(CreateIndexOp("p:", ["rating"]))
-    await until(lambda: node.describe("p:").error)
+    await until(lambda: node.describe("p:").error or node.describe("p:").ready)
     assert await node.names("p:", "rating = 500") == ["p:large"]
     assert (await refusal(node.page("p:", order_by="rating")))[1].endswith("raise the limit")
     sandbox.error = None
