@@ -23,5 +23,5 @@ def _meaning_of(term: Term) -> object:
     if isinstance(term, Junction):
         return term.keyword, [_meaning_of(operand) for operand in term.terms]
     is_time = term.symbol[0] in "<>" and isinstance(term.value, str)
-    value = (is_time and spelled_value(term.value)) or term.value
+    value = (term.typed_value and [term.typed_value]) or (is_time and spelled_value(term.value)) or term.value
     return term.path, term.symbol, isinstance(value, bool), value, term.value_as_path

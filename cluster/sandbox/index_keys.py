@@ -22,14 +22,15 @@ NULL, CONTAINER, BOOLEAN, NUMBER, ZONED, LOCAL, TIME_OF_DAY, ZONED_TIME_OF_DAY, 
     bytes([kind]) for kind in range(1, 12)
 )
 DIGITS_MAX: Final = 20
+EXPONENT_MAX: Final = 1_000  # larger numbers share one key, because finding an integer's digits takes quadratic time
 TEXT_BYTES_MAX: Final = 128
 
 _NEGATIVE, _ZERO, _POSITIVE = (NUMBER + bytes([sign]) for sign in range(3))
 _SHORT_EXPONENT_MAX: Final = 120  # an exponent up to this magnitude takes one byte
 _INVERTED: Final = bytes(range(255, -1, -1))
-_DIGIT_CHARACTERS: Final = bytes.maketrans(bytes(range(10)), b"0123456789")
 _EXACT_FLOAT_MAX: Final = 2**53
 _INT_MAX: Final = 10**DIGITS_MAX
+_MAGNITUDE_MAX: Final[int] = 10**EXPONENT_MAX
 _UTC_OFFSET_MAX: Final = timedelta(days=1)
 _NO_OFFSET: Final = timedelta()
 
@@ -51,9 +52,11 @@ def _key(value: Any) -> bytes:
         return NULL
     if isinstance(value, bool):
         return BOOLEAN + bytes([value])
-    if isinstance(value, dict | list):
+    if isinstance(value, dict | list | tuple | set | frozenset):
         return CONTAINER
-    if isinstance(value, int | float | Decimal):
+    if isinstance(value, int):
+        return _number_key(Decimal(max(-_MAGNITUDE_MAX, min(value, _MAGNITUDE_MAX))))
+    if isinstance(value, float | Decimal):
         return _number_key(value if isinstance(value, Decimal) else to_decimal(value))
     if isinstance(value, date | time | timedelta):
         return _time_key(value)
@@ -77,7 +80,9 @@ def _number_key(number: Decimal) -> bytes:
         return _NEGATIVE + b"\0" if number.is_signed() else _POSITIVE + b"\xff"
     if not number:
         return _ZERO
-    digits = bytes(number.as_tuple().digits).translate(_DIGIT_CHARACTERS).decode()
+    if number.adjusted() >= EXPONENT_MAX:
+        return _digits_key("1", EXPONENT_MAX, is_negative=number.is_signed())
+    digits = str(number).partition("E")[0].replace(".", "").lstrip("-0")  # `as_tuple` is slow for millions of digits
     return _digits_key(digits, number.adjusted(), is_negative=number.is_signed())
 
 
@@ -127,6 +132,8 @@ def ranges_of(comparison: Comparison) -> list[Range] | None:
     constant = comparison.value
     if symbol in ("!=", "<>"):
         return None
+    if comparison.typed_value is not None and not isinstance(comparison.typed_value, time):
+        return [_range(symbol, _key(comparison.typed_value))]
     if is_number(constant):
         return [_number_range(symbol, to_decimal(constant))]
     if not isinstance(constant, str):

@@ -16,9 +16,11 @@ import msgspec
 from lastgood.encoding.exact import NUMBER_TYPES, to_decimal
 
 type SpelledValue = Decimal | datetime | time | timedelta
+type TypedValue = SpelledValue | date
 
+TIME_CHARS_MAX: Final = 256  # a longer text is not searched for a time
 _SPELLING: Final = re.compile(
-    r"""(?P<number> [-+]?(?:(?:\d+(?:\.\d*)?|\.\d+)(?:[eE][-+]?\d+)?|Infinity)\Z | -?s?NaN\Z )
+    r"""(?P<number> [-+]?(?:(?:\d++(?:\.\d*+)?|\.\d++)(?:[eE][-+]?\d++)?|Infinity)\Z | -?s?NaN\Z )
       | (?P<moment> \d{4}-?\d\d-?\d\d(?:[Tt ]|\Z) )
       | (?P<time_of_day> \d\d:\d\d )
       | (?P<duration> [-+]?[Pp][Tt]?\d )""",
@@ -84,9 +86,32 @@ def operands_by_value(value: Any, constant: Any) -> tuple[Any, Any] | None:
     return (value - other, timedelta()) if isinstance(value, datetime) else (value, other)
 
 
+def equals_typed(stored: Any, constant: TypedValue) -> bool:
+    """Returns whether a value is, or spells, an equal value of the same kind, such as a time with a zone."""
+    value = spelled_typed_value(stored) if isinstance(stored, str) else stored
+    if isinstance(constant, Decimal):
+        number = to_decimal(value) if type(value) in NUMBER_TYPES else value
+        return isinstance(number, Decimal) and not number.is_nan() and number == constant
+    if type(value) is not type(constant):
+        return False
+    if not isinstance(constant, datetime | time):
+        return bool(value == constant)
+    operands = operands_by_value(value, constant)
+    is_same_kind = (value.utcoffset() is None) == (constant.utcoffset() is None)
+    return is_same_kind and operands is not None and operands[0] == operands[1]
+
+
+def spelled_typed_value(text: str) -> TypedValue | None:
+    """Like `spelled_value`, but tells a date from its midnight."""
+    value = spelled_value(text)
+    return value.date() if isinstance(value, datetime) and len(text) == len("2027-01-05") and "-" in text else value
+
+
 def spelled_value(text: str) -> SpelledValue | None:
     """Returns the decimal, or the time or duration in ISO 8601, that a text spells."""
     if (spelling := _SPELLING.match(text)) is None:
+        return None
+    if len(text) > TIME_CHARS_MAX and spelling.lastgroup != "number":
         return None
     try:
         match spelling.lastgroup:

@@ -1,6 +1,7 @@
 """The keys of indexes agree with the evaluator of conditions, and sort like their values."""
 
 import json
+import tracemalloc
 from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from itertools import pairwise
@@ -89,3 +90,19 @@ def test_numbers_of_twenty_digits_sort_exactly(parts):
     numbers = [Decimal(f"{digits}e{exponent}") for digits, exponent in parts] + [digits for digits, _ in parts]
     for lower, higher in pairwise(sorted(numbers)):
         assert key_of(lower) < key_of(higher) if lower < higher else key_of(lower) == key_of(higher)
+
+
+def test_key_of_a_long_number_needs_little_memory():
+    text = "7" * 1_000_000
+    tracemalloc.start()
+    try:
+        assert key_of(f"0.{text}") == key_of(f"0.{text[:30]}")
+        assert tracemalloc.get_traced_memory()[1] < 6 * len(text)
+    finally:
+        tracemalloc.stop()
+
+
+def test_huge_numbers_share_a_key_and_long_texts_are_not_times():
+    assert key_of(10**999) < key_of(1 << 8_000) == key_of("7" * 5_000) < key_of("Infinity")
+    assert key_of(-(1 << 8_000)) == key_of(Decimal("-1e1000"))
+    assert key_of("2027-01-05T12:00:00." + "0" * 5_000) > key_of("")

@@ -226,8 +226,14 @@ def test_deletion_does_not_decide_by_the_spelling_of_a_boolean(
         ("gold in (1,000)", "a number as in JSON"),
         ("region not in (eu)", "where there is 'not'"),
         ("a/*/x in () or b/*/x < 1", "the same collection"),
-        (f"a in ({'1,' * 250}) or b in ({'1,' * 251})", "more than 500 values"),
+        (f"a in ({'1,' * 250}) or b in ({'1,' * 251})", "more than 500 values; split"),
         ("x" * 5_000, "the limit is 4096"),
+        (f"a in ({'1234567890,' * 400})", "4096.; split a long list"),
+        ('a = decimal("NaN")', "a finite decimal"),
+        ('a = decimal("1e99999999")', "a finite decimal"),
+        ('a = time("20270105")', "in ISO 8601"),
+        ("a = time()", "a value"),
+        ('a = time("12:00"', "')' is expected"),
     ],
 )
 def test_syntax_error_reports_its_location(text: str, told: str) -> None:

@@ -25,7 +25,7 @@ TEXTS: Final = [
     "2027-01-05t12:00:00z", "2027-01-05T14:00+02:00", "2027-01-05T12:00-13:00", "2027-01-05T00:00+14:00",
     "2026-12-31T23:00-08:00", "2027-01-01T00:30+14:00", "2027-01-05 12:00 UTC", "2027-01-05T13:00+01:00[Europe/Paris]",
     "0001-01-01T00:00+23:00", "9999-12-31T23:59-23:00", "2027-01-05 noon", "12:00", "12:00:00Z", "14:00+02:00",
-    "24:00", "00:30+14:00", "PT1H", "PT3600S", "+PT2H", "-P1D", "P0D", "YW5u", str(UUID(int=5)),
+    "24:00", "00:30+14:00", "PT1H", "PT3600S", "+PT2H", "-P1D", "P0D", "YW5u", "1e1001", str(UUID(int=5)),
 ]  # fmt: skip
 TYPED_VALUES: Final[list[Any]] = [
     None, True, False, [], [1], {}, {"x": 1}, b"ann", UUID(int=5), {1}, (1,), float(2**63), float("inf"), float("-inf"),
@@ -34,8 +34,15 @@ TYPED_VALUES: Final[list[Any]] = [
     *map(datetime.fromisoformat, ["2027-01-05T12:00Z", "2027-01-05T00:00-23:00", "2027-01-01T00:00+14:00"]),
     datetime(2027, 10, 31, 2, 30, fold=1, tzinfo=ZoneInfo("Europe/Paris")), time(12), time.max,
     time.fromisoformat("12:00+02:00"), time(12, tzinfo=ZoneInfo("Europe/Paris")), timedelta(hours=1), timedelta(-1),
-    timedelta(), timedelta.max, timedelta.min,
+    timedelta(), timedelta.max, timedelta.min, 10**1000, -(10**1001), Decimal("1e1001"),
 ]  # fmt: skip
 VALUES: Final[list[Any]] = [*map(exact.decode, NUMBER_TEXTS), *map(float, NUMBER_TEXTS), *TEXTS, *TYPED_VALUES]
-CONSTANTS: Final = [*NUMBER_TEXTS, *map(json.dumps, TEXTS), "true", "false", "null", "[]", "[1]", "{}", "ann"]
+TIME_TEXTS: Final = [
+    "2027-01-05", "2027-01-05T00:00", "2027-01-05T12:00", "2027-01-05T12:00Z", "2027-10-31T01:30Z", "12:00", "10:00Z",
+    "PT1H",
+]  # fmt: skip
+CONSTANTS: Final = [
+    *NUMBER_TEXTS, *map(json.dumps, TEXTS), "true", "false", "null", "[]", "[1]", "{}", "ann",
+    *(f'decimal("{text}")' for text in [*NUMBER_TEXTS, "1e1001"]), *(f'time("{text}")' for text in TIME_TEXTS),
+]  # fmt: skip
 SYMBOLS: Final = ("=", "<", "<=", ">", ">=")
