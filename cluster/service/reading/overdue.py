@@ -8,13 +8,15 @@ because an extension may be in flight.
 import asyncio
 from collections.abc import Callable, Coroutine
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 from lastgood_server.cluster.answer import Answer, DataStream, Dispatch, Reply, is_problem, problem
 from lastgood_server.cluster.member_requests import ExpireIfDue
 from lastgood_server.cluster.service.reading.same_space import read_uid_of
 from lastgood_server.cluster.service.writing.batcher import EntryTimestamper
 from lastgood_server.node.machine import StateMachine
+
+CLOCK_LAG_MS_MAX: Final = 250  # a follower reads the leader's time from entries, periodically and after their commit
 
 
 class OverdueCheck:
@@ -34,14 +36,14 @@ class OverdueCheck:
         self._stamper = stamper
 
     def check(self, name: str, read_again: Callable[[Reply], object], reply: Reply, response: Answer) -> None:
-        """Passes the response to `reply`, unless it was read from an overdue space."""
+        """Passes the response to `reply`, unless it was read from a space that may be overdue."""
         versions = self._machine.version_reader
         if not versions.has_deadlines or response.status >= 429:  # a failure of the node says nothing about data
             reply(response)
             return
         current_uid = versions.uid_of(name)
         uid = read_uid_of(response) or current_uid
-        if not versions.is_overdue(uid, max(self._machine.now_ms, self._stamper.now_ms())):
+        if not versions.is_overdue(uid, max(self._machine.now_ms, self._stamper.now_ms()) + CLOCK_LAG_MS_MAX):
             reply(response)
             return
         if isinstance(response.body, DataStream):
@@ -54,7 +56,7 @@ class OverdueCheck:
 
 def _read_if_decided(name: str, read_again: Callable[[Reply], object], reply: Reply, outcome: Answer) -> None:
     if is_problem(outcome.body):
-        detail = f"the deadline of space {name!r} has passed, but the leader could not delete it"
+        detail = f"the deadline of space {name!r} is due, but the leader could not decide on it"
         reply(problem("no_leader", f"{detail}: {outcome.body['detail']}"))
     else:
         read_again(reply)

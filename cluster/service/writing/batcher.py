@@ -27,6 +27,8 @@ Reply = Callable[[Any], None]
 BUSY_BATCH_OPERATIONS_MIN: Final = 8  # with smaller batches, latency matters more than the cost of an entry
 NEWEST_BATCH_WEIGHT: Final = 0.25  # in the moving average of the duration of a batch
 OPERATION_BYTES: Final = 160  # an upper estimate of the bytes that msgpack and names add to the data of one operation
+STALL_MS_MIN: Final = 500  # a longer gap between the periodic calls of `EntryTimestamper` means that the node stalled
+STALL_CATCH_UP_MS: Final = 2_000  # for this long after a stall, newly applied entries may date from before it
 
 
 class Overloaded(Exception):
@@ -266,6 +268,8 @@ class EntryTimestamper:
         self._base_monotonic_ms = monotonic_ms()
         self._resumed_monotonic_ms: float | None = None
         self.last_ms = 0  # the newest timestamp issued by this node
+        self._last_call_monotonic_ms = self._base_monotonic_ms
+        self._stall_end_monotonic_ms = -inf
 
     def set_resumed(self, *, is_resumed: bool) -> None:
         """Records that this node is writing a `RESUMED` entry now, or that it no longer leads."""
@@ -295,12 +299,23 @@ class EntryTimestamper:
     def sync_to_log(self, log_ms: int) -> None:
         """Synchronizes with another leader. Called periodically with the newest timestamp in the applied log."""
         self._exclude_new_downtime()
-        if log_ms != self._log_ms:
-            self._log_ms = self._base_ms = log_ms
+        may_be_old = self._record_call() and log_ms < self.now_ms()
+        if log_ms != self._log_ms and not may_be_old:
+            self._base_ms = log_ms
             self._base_monotonic_ms = self._monotonic_ms()
+        self._log_ms = log_ms
+
+    def _record_call(self) -> bool:
+        """Returns whether the node has just stalled. Setting the clock back then would extend every deadline."""
+        monotonic_ms = self._monotonic_ms()
+        if monotonic_ms - self._last_call_monotonic_ms > STALL_MS_MIN:
+            self._stall_end_monotonic_ms = monotonic_ms
+        self._last_call_monotonic_ms = monotonic_ms
+        return monotonic_ms - self._stall_end_monotonic_ms < STALL_CATCH_UP_MS
 
     def advance_to_log(self, log_ms: int) -> None:
         """Adopts later timestamps from the previous leader's entries. Called periodically on the leader."""
+        self._record_call()
         if log_ms > self.timestamp_ms():
             self.sync_to_log(log_ms)
         # This is usually the node's own timestamp, which `sync_to_log` must not mistake for a new one after a leader
