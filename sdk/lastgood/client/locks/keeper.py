@@ -156,7 +156,7 @@ class LockKeeper:
         """Releases a lock once, even a lost one, which the cluster may still have. False means that it was lost."""
         if held.release is None:
             lease = self._leases.get(held.lease)
-            if lease is not None and lease.locks.pop(held.token, None) and not lease.locks:
+            if lease is not None and lease.locks.pop(held.token, None) is not None and not lease.locks:
                 self._stop_lease(lease)
             held.release = self._start_release(held.name, held.token)
         return held.release
