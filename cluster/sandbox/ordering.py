@@ -88,7 +88,7 @@ def operands_by_value(value: Any, constant: Any) -> tuple[Any, Any] | None:
 
 def equals_typed(stored: Any, constant: TypedValue) -> bool:
     """Returns whether a value is, or spells, an equal value of the same kind, such as a time with a zone."""
-    value = spelled_typed_value(stored) if isinstance(stored, str) else stored
+    value: Any = spelled_typed_value(stored) if isinstance(stored, str) else stored
     if isinstance(constant, Decimal):
         number = to_decimal(value) if type(value) in NUMBER_TYPES else value
         return isinstance(number, Decimal) and not number.is_nan() and number == constant
