@@ -80,7 +80,9 @@ async def _expire_prefix(store: lastgood.Store, prefix: str, report: _Report) ->
                     await cluster.stream.ask(PutTtl(space=name, ttl=report.ttl))
         except lastgood.Pinned as error:
             report.refused[name] = str(error)
-        except lastgood.NotFound:  # it has expired or was deleted since the listing
+        except lastgood.NotFound as error:
+            if error.extra.get("unsupported"):  # an older node lacks the operation, not the space
+                raise
             report.refused[name] = "it no longer exists; see `lastgood space restore --help`"
         else:
             report.changed.append(name)
