@@ -127,7 +127,8 @@ const LaterSaves = ({ author, count, last, problem, disabled, onExtend }) => (pr
 
 /** Separates the last warnings of a report, which explain the counts in its `deadlines`, from the others. */
 function splitWarnings({ warnings = [], deadlines = [] }) {
-  const otherCount = warnings.length - deadlines.flatMap(({ existing, expired }) => [existing, expired]).filter(Boolean).length;
+  const explained = deadlines.flatMap(({ existing, expired, overdue, purged }) => [existing, expired, overdue, purged]);
+  const otherCount = warnings.length - explained.filter(Boolean).length;
   return [warnings.slice(0, otherCount), warnings.slice(otherCount)];
 }
 

@@ -59,6 +59,10 @@ class PurgeTable:
         group = name_group(prefix)
         return (row for name, row in self.table.rows.items() if len(name) == 1 or name.startswith(group, 1))
 
+    def with_deadline(self) -> Iterator[tuple[str, Purge]]:
+        """Yields the groups and rows of the spaces that had a deadline."""
+        return ((name[1:], row) for name, row in self.table.rows.items() if name.startswith(WITH_DEADLINE))
+
     def restore(self, rows: dict[str, Purge]) -> None:
         self.table.restore(rows)
         for kind in self._by_age:

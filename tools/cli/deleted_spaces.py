@@ -2,15 +2,30 @@
 
 import lastgood
 from lastgood.api.answers import Deadlines
+from lastgood.client.incomplete import even_if_incomplete
 from lastgood.conventions.deadline_advice import deadline_advice, deadline_warnings
-from lastgood_server.tools.cli.output import Output, format_moment, print_to_stderr
+from lastgood_server.tools.cli.output import Output, format_moment, print_to_stderr, warn
+
+
+async def find_deadlines(store: lastgood.Store, prefix: str, since: str) -> list[Deadlines]:
+    """Counts the deadlines, and the expiries since that time. The counts are only advice, so an error omits them."""
+    try:
+        # The counts ignore the end of the period, and an empty period has no changes to read.
+        changes = await even_if_incomplete(store.changed(prefix, since=since, until=since, limit=1))
+    except lastgood.LastgoodError as error:
+        warn(f"cannot check for expired spaces: {error}")
+        return []
+    return changes.deadlines or []
 
 
 def print_deadline_advice(out: Output, deadlines: list[Deadlines]) -> None:
     """On a terminal, the commands are wrapped so that they can be pasted. In a pipe, the advice goes to stderr."""
     if out.terminal:
         for remark, command in deadline_advice(deadlines):
-            out.suggest(f"{remark}:", command)
+            if command:
+                out.suggest(f"{remark}:", command)
+            else:
+                out.paragraph(f"{remark}.")
     else:
         for warning in deadline_warnings(deadlines):
             print_to_stderr(warning)

@@ -15,5 +15,17 @@ async def report_deadlines(
 ) -> list[Deadlines] | UnsetType:
     """This cannot fail, so it may follow a rollback that has been committed."""
     counts = await run_slices_yielding(machine.rollback_reader.count_deadlines_in_slices(prefix, is_selected, since_ms))
-    rows = [Deadlines(group, row.existing, row.expired, rfc3339(row.first_expiry_ms)) for group, row in counts.items()]
+    rows = [
+        Deadlines(
+            group,
+            row.existing,
+            row.expired,
+            since=rfc3339(row.first_expiry_ms),
+            overdue=row.overdue,
+            first_deleted=rfc3339(row.first_deleted_ms),
+            last_deleted=rfc3339(row.last_deleted_ms),
+            purged=rfc3339(row.purged_ms),
+        )
+        for group, row in counts.items()
+    ]
     return rows or UNSET

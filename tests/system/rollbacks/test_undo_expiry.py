@@ -122,3 +122,14 @@ def test_bulk_deletion_needs_force_only_if_spaces_that_are_not_overdue_fill_the_
     store.delete(f"{prefix}guild")
     with pytest.raises(lastgood.TooLarge, match="would purge 1 that have a deadline"):
         store.delete_many(prefix=f"{prefix}cart")
+
+
+def test_expired_space_is_restored_after_a_rollback_has_deleted_its_successor(running, tmp_path, store, prefix):
+    user, name = User(running, tmp_path), f"{prefix}1"
+    store.put(name, {"items": 1})
+    store.snapshot_many(prefix=prefix, label="good")
+    expire_now(store, name)
+    store.put(name, {})
+    report = user.run("rollback", "--to", "good", "--prefix", prefix)
+    user.run(*shlex.split(re.search(r"`lastgood (space restore --expired .*?)`", report)[1]))
+    assert store.get(name) == {"items": 1}

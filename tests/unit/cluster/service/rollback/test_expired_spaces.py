@@ -2,6 +2,7 @@
 
 import pytest
 from msgspec import UNSET
+from msgspec.structs import replace
 
 from lastgood.api import requests
 from lastgood.api.answers import Deadlines
@@ -9,6 +10,7 @@ from lastgood.client.incomplete import rollback_shortfall
 from lastgood.client.rollbacks.totals import sum_results
 from lastgood_server.cluster.answer import ProblemError, rfc3339
 from lastgood_server.node.log import commands as ops
+from lastgood_server.node.tables import purges
 from tests.unit.cluster.service.rollback.leader import Leader
 
 TIME = rfc3339(1_002_500)
@@ -135,3 +137,45 @@ async def test_changes_attribute_an_expiry_to_nobody(leader, changed_by):
 async def test_rollback_of_one_space_mentions_its_deadline(leader):
     response = await leader.answer(requests.PostRollback(space="cart:long", to="@good"))
     assert f"still expires at {rfc3339(1_063_000)}" in response.body.notice
+
+
+@pytest.mark.parametrize("is_logout", [False, True])
+async def test_expiry_counts_unless_a_client_has_deleted_a_later_space_of_that_name(leader, is_logout):
+    create(leader, "cart:short", 9_000)
+    if is_logout:
+        leader.one(ops.DeleteSpaceOp("cart:short"))
+    for dry_run in (True, False):
+        report = await leader.ask(prefix="cart:", to="@good", dry_run=dry_run)
+        assert [row.expired for row in report.deadlines] == [0 if is_logout else 1]
+
+
+async def test_purged_expiries_are_reported_for_their_prefix_and_period(leader):
+    leader.one(ops.PurgeOp())
+    advance(leader, 6_000)
+    report = await leader.ask(prefix="cart:", to=TIME, dry_run=True)
+    assert report.deadlines == sum_results([report]).deadlines == [Deadlines("cart:", 1, 0, purged=EXPIRY)]
+    assert f"up to {EXPIRY}, and can no longer be counted or restored" in report.warnings[-1]
+    later = await leader.ask(prefix="cart:", to=rfc3339(1_005_500), dry_run=True)
+    assert later.deadlines == [Deadlines("cart:", 1, 0)]
+
+
+async def test_purges_that_have_lost_their_group_do_not_concern_a_neighbour(leader, monkeypatch):
+    monkeypatch.setattr(purges, "GROUPS_MAX", 1)
+    create(leader, "session:1", 1)
+    advance(leader, 6_000)
+    leader.one(ops.PurgeOp())
+    assert (await leader.ask(prefix="guild:", to=TIME)).deadlines is UNSET
+
+
+async def test_deleted_space_is_reported_if_a_later_deadline_keeps_it_deleted(leader):
+    create(leader, "guild:new", 500)
+    leader.one(ops.ExpireOp("guild:1", 500))
+    for name in ("guild:1", "guild:new"):
+        leader.one(ops.DeleteSpaceOp(name))
+    advance(leader, 6_000)
+    create(leader, "guild:2")
+    report = await leader.ask(prefix="guild:", to=TIME)
+    row = Deadlines("guild:", 0, 0, overdue=1, first_deleted=EXPIRY, last_deleted=EXPIRY)
+    assert report.deadlines == [row]
+    assert sum_results([report, report]).deadlines == [replace(row, overdue=2)]
+    assert f"space restore --prefix guild: --since {EXPIRY} --until {EXPIRY} --ttl never" in report.warnings[-1]
