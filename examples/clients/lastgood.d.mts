@@ -29,6 +29,10 @@ export interface Client {
    * `ttl` gives a new room a deadline. An existing room keeps its deadline, or stays permanent. */
   room<State = any>(name: string, options?: { create?: boolean | undefined; ttl?: Ttl | undefined }): Promise<Room<State>>;
 
+  /** Waits for a lock, runs `block` and releases the lock. Once the lock is lost, the writes of the block and its tasks to the
+   * room of this name throw `LockLost`, and so does this call when the block ends. */
+  lock<Result>(name: string, block: (lock: Lock) => Result, options?: LockOptions): Promise<Awaited<Result>>;
+
   /** Like `Room.change` for up to 16 rooms. Saves either all of them or none. Each state is saved to the room at its
    * position, so `sort` throws a `TypeError` if it would change their order. */
   change<Rooms extends readonly Room[]>(
@@ -67,6 +71,25 @@ export interface Client {
   put(name: string, state: unknown, options?: { ifAbsent?: boolean | undefined; ttl?: Ttl | undefined }): Promise<boolean>;
 }
 
+export interface LockOptions {
+  /** How long to wait for another holder before throwing `Refused` (`locked`). 0 tries once. The default is no limit. */
+  timeoutMs?: number | undefined;
+  /** Seconds without a heartbeat after which the lock is free. The default is 10. Below 9, blocks can overlap. */
+  holderS?: number | undefined;
+  /** Cancels the wait, or aborts `Lock.signal`. */
+  signal?: AbortSignal | undefined;
+}
+
+export interface Lock {
+  readonly name: string;
+  /** Higher for each later holder, so that other systems can refuse a former one. */
+  readonly token: number;
+  /** Aborted when the lock is lost or its block has ended. The block must then stop its work. */
+  readonly signal: AbortSignal;
+  /** Like `Client.room` for the lock's name. In any task, the handle writes only while the lock is held. */
+  room<State = any>(options?: { create?: boolean | undefined; ttl?: Ttl | undefined }): Promise<Room<State>>;
+}
+
 /** Returns a valid room name for any non-empty key, such as `ann~40example.org` for `ann@example.org`. */
 export function spaceName(key: string): string;
 
@@ -98,6 +121,8 @@ export interface ListOptions {
   orderBy?: string | undefined;
   /** The maximum number of rooms. None of them is listed twice. */
   limit?: number | undefined;
+  /** Omits the rooms that are locked or have an owner. */
+  unlocked?: boolean | undefined;
 }
 
 export interface Listed<State = any> {
@@ -177,6 +202,9 @@ export class MissingBase extends TypeError {}
 
 /** The calling task was started in the block of a guard that has failed, so it can never write to that room again. */
 export class UpdateRolledBack extends Error {}
+
+/** A lock was lost, or its block has ended. A write that throws this has changed nothing. */
+export class LockLost extends Error {}
 
 /** The write may or may not have been applied. Retry a `save` with the same state, or load the room and continue with the loaded state. */
 export class UnknownOutcome extends Error {}

@@ -101,7 +101,7 @@ def test_npm_package_runs_the_manual_and_passes_strict_type_checks(cluster, sour
     Path("typed.mts").write_text((HERE / "typed_client.mts").read_text().replace(MANUAL_URL, url))
     run("node_modules/.bin/tsc", "--strict", "--module", "nodenext", "manual.mts", "typed.mts")
     run("node", "manual.mjs")
-    assert states(url) == {"bank": {"gold": 1}, "room-17": {"gold": 10, "status": "open"}}
+    assert states(url) == {"bank": {"gold": 1}, "match:17": {"tick": 1}, "room-17": {"gold": 10, "status": "open"}}
     assert run("node", "typed.mjs") == "true false\nprecondition_required\n2 4 0 0.10\nnot_found 404\n"
 
 
@@ -117,6 +117,7 @@ def test_go_module_runs_the_manual(go, cluster, tmp_path, monkeypatch):
     {examples("go").replace(MANUAL_URL, url)}
     func main() {{
         if err := closeEmpty(context.Background(), &lastgood.Client{{Nodes: os.Args[1:]}}); err != nil {{ panic(err) }}
+        if err := tick(context.Background(), &lastgood.Client{{Nodes: os.Args[1:]}}); err != nil {{ panic(err) }}
         if err := addCoin(context.Background()); err != nil {{ panic(err) }}
     }}""")
     run("go", "mod", "init", "example.com/game")
@@ -126,7 +127,7 @@ def test_go_module_runs_the_manual(go, cluster, tmp_path, monkeypatch):
     run_from_manual("go mod vendor")
     shutil.rmtree("../checkout")
     run("go", "run", ".", url)
-    assert states(url) == {"room-17": {"gold": 1}, "room-busy": {"players": ["ann"]}}
+    assert states(url) == {"match:17": {"Tick": 1}, "room-17": {"gold": 1}, "room-busy": {"players": ["ann"]}}
 
 
 @contextmanager
