@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 import numpy as np
+from lastgood_server.node.writes.locks import check_fence
 from msgspec.structs import replace
 
 from lastgood_server import main
@@ -23,6 +24,7 @@ from lastgood_server.cluster.transfer.manifest import Manifest
 from lastgood_server.cluster.transfer.receiver import Receiver
 from lastgood_server.cluster.transfer.slot_pool import SlotPool
 from lastgood_server.cluster.transfer.store import TransferStore
+from lastgood_server.node.apply import applier
 from lastgood_server.node.apply.applier import Applier
 from lastgood_server.node.archive import records, runs
 from lastgood_server.node.archive.run import is_same_state
@@ -31,6 +33,8 @@ from lastgood_server.node.log.results import Refusal
 from lastgood_server.node.machine import StateMachine
 from lastgood_server.node.pages.digest import page_digest
 from lastgood_server.node.pages.page_table import slot_of
+from lastgood_server.node.state.registry import Registry
+from lastgood_server.node.writes import small_writes
 from lastgood_server.tools.cli.backups import backup_run
 from lastgood_server.wal.undo_log import Extent
 
@@ -172,6 +176,17 @@ def recovery_drops_changes(patches: Patches) -> None:
     patches.set(runs, "_new_sequences", sequences_since_recovery)
 
 
+def fence_accepts_former_holder(patches: Patches) -> None:
+    """A write with the token of a lock is applied if anybody holds that lock."""
+
+    def check_any_holder(registry: Registry, position: int) -> Refusal | None:
+        names = registry.locks.entry_fences.get(position, {})
+        return None if all(map(registry.lock_token, names)) else check_fence(registry, position)
+
+    for module in (applier, small_writes):
+        patches.set(module, "check_fence", check_any_holder)
+
+
 PLANTS: Final = {name: plant.apply for name, plant in plants.PLANTS.items()} | {
     "state-differs": state_differs,
     "wrong-page": wrong_page,
@@ -181,6 +196,7 @@ PLANTS: Final = {name: plant.apply for name, plant in plants.PLANTS.items()} | {
     "closed-room-fails-backup": closed_room_fails_backup,
     "lost-pieces": lost_pieces,
     "eager-purge": eager_purge,
+    "open-fence": fence_accepts_former_holder,
     "recovery-drops-changes": recovery_drops_changes,
 }
 

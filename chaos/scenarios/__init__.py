@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from lastgood_server.chaos.scenarios import abandoned_writes, cloud, machines, nemesis, proxies, transfer
+from lastgood_server.chaos.scenarios import abandoned_writes, cloud, locks, machines, nemesis, proxies, transfer
 from lastgood_server.chaos.scenarios.base import SMALL_SETTINGS, Scenario
 
 __all__ = ["SCENARIOS", "SMALL_SETTINGS", "Scenario"]
@@ -11,6 +11,7 @@ SCENARIOS: Final[dict[str, Scenario]] = {
     scenario.name: scenario
     for scenario in (
         *proxies.SCENARIOS,
+        locks.SCENARIO,
         *transfer.SCENARIOS,
         *machines.SCENARIOS,
         abandoned_writes.SCENARIO,

@@ -68,6 +68,7 @@ SUMMARIES_BY_SUBJECT: Final[dict[str, dict[str, str]]] = {
     },
     "Combined faults": {
         "mixed": "Mixes kills, pauses, partitions and slow links.",
+        "locks": "Kills and cuts off lock holders and leaders.",
         "nemesis": "Injects all kinds of faults at random, two at a time.",
         "game-day": "Runs a game through faults, backups and bad deploys.",
         "game-day-short": "Runs a game through kills, a full disk and a recovery.",

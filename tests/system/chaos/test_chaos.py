@@ -77,6 +77,15 @@ def test_acknowledgement_before_sync_is_detected(tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(("plant", "failed_checks"), [(None, set()), ("open-fence", {"former holders are fenced"})])
+def test_locks_scenario_fails_only_with_a_broken_fence(tmp_path, plant, failed_checks):
+    _, broken, told = hurt("locks", 1, tmp_path, plant=plant)
+    print(told)
+    assert broken == failed_checks, told
+    assert "holders exclude each other: True" in told
+
+
+@pytest.mark.slow
 def test_wrong_page_in_the_transferred_space_fails_the_run(tmp_path):
     """Audits are off, so that only the comparison of the replicas can detect the page."""
     _, broken, told = hurt("transfer-cut", 1, tmp_path, plant="wrong-page", LASTGOOD_AUDIT_INTERVAL_MS="0")
