@@ -5,7 +5,7 @@ rooms that come and go, `… past` reads of old changes, `… backups` backups o
 of an archive to a new member, `… batches` batch saves and listings, `… live_rollback` a rollback of busy rooms,
 `… cluster_save` saves of a whole cluster, `… incident` the repair of 10,000 live rooms, `… memory` the memory
 of a node, `… disk_writes` the bytes that it writes per save, `… indexes` indexes beside PostgreSQL,
-`… sessions` a session store."""
+`… sessions` a session store, `… locks` locks beside etcd."""
 
 import sys
 from importlib import import_module
@@ -40,6 +40,7 @@ ASKED_FOR = {
     "rooms": "benchmarks.states.rooms",
     "batches": "benchmarks.states.batches",
     "indexes": "benchmarks.states.indexes",
+    "locks": "benchmarks.states.locks",
     "past": "benchmarks.history.past",
     "archive_sizes": "benchmarks.history.archive_sizes",
     "history_copy": "benchmarks.history.history_copy",

@@ -5,6 +5,7 @@ only when its stream carried a message and then ended; errors carry none.
 """
 
 import asyncio
+import math
 import struct
 import time
 from collections.abc import Callable
@@ -33,6 +34,11 @@ def _varint(number: int) -> bytes:
 def message(*fields: bytes) -> bytes:
     """A protobuf message whose fields 1, 2, … are these bytes."""
     return b"".join(_varint(at << 3 | 2) + _varint(len(value)) + value for at, value in enumerate(fields, 1))
+
+
+def numbers_message(numbers_by_field: dict[int, int]) -> bytes:
+    """Returns a protobuf message with these integer fields."""
+    return b"".join(_varint(field << 3) + _varint(number) for field, number in numbers_by_field.items())
 
 
 def _read_varint(encoded: bytes, offset: int) -> tuple[int, int]:
@@ -187,6 +193,30 @@ class Connection(asyncio.Protocol):
                 else:
                     self.errors += 1
                 self._send()
+
+
+class UnaryClient(Connection):
+    """Sends one call at a time, on request."""
+
+    def __init__(self) -> None:
+        self._request = b""
+        self._responses: list[bytes] = []
+        self._has_ended = asyncio.Event()
+        super().__init__("", lambda: self._request, math.inf, self._has_ended.set, self._responses.append)
+
+    def _send(self) -> None:
+        """The base class calls this whenever a call has ended."""
+        self._has_ended.set()
+
+    async def call(self, path: str, request: bytes) -> bytes:
+        """Returns the response message. Raises ConnectionError if the call fails."""
+        self._headers, self._request = _headers(path), request
+        self._has_ended.clear()
+        super()._send()
+        await self._has_ended.wait()
+        if not self._responses:
+            raise ConnectionError(f"the call of {path} has failed")
+        return self._responses.pop()
 
 
 async def load(
