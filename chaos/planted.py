@@ -10,7 +10,6 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 import numpy as np
-from lastgood_server.node.writes.locks import check_fence
 from msgspec.structs import replace
 
 from lastgood_server import main
@@ -35,6 +34,7 @@ from lastgood_server.node.pages.digest import page_digest
 from lastgood_server.node.pages.page_table import slot_of
 from lastgood_server.node.state.registry import Registry
 from lastgood_server.node.writes import small_writes
+from lastgood_server.node.writes.locks import check_fence
 from lastgood_server.tools.cli.backups import backup_run
 from lastgood_server.wal.undo_log import Extent
 

@@ -16,7 +16,6 @@ from multiprocessing.process import BaseProcess
 from typing import Any, Final
 
 import uvloop
-from lastgood.api.locks import ListLocks
 
 import lastgood
 from benchmarks.etcd_nodes import EtcdNodes, missing
@@ -31,6 +30,7 @@ from benchmarks.harness import (
     processor_s_of,
     processor_s_with_children,
 )
+from lastgood.api.locks import ListLocks
 from lastgood.client.files import in_parallel
 from lastgood_server.tools.local import LocalCluster
 

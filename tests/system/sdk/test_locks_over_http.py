@@ -9,9 +9,7 @@ import time
 from contextlib import ExitStack, closing
 
 import pytest
-from click.testing import CliRunner
 
-from lastgood_server.tools.cli.main import cli
 from tests.system.client_programs import DRIVERS, GO, JAVASCRIPT, build
 from tests.system.contract_client import get_json, send
 from tests.system.proxies import Meddler
@@ -184,6 +182,13 @@ def test_heartbeat_releases_a_lock_that_an_unknown_outcome_left_behind(worker, u
     assert worker("release", name) is True
 
 
+def test_attempts_do_not_renew_a_lock_whose_release_has_failed(worker, proxy, name):
+    assert worker("lock", name, holderS=14) is True  # outlasts the retries of the release
+    proxy.stalled = "?token="
+    assert worker("release", name) is True
+    until(lambda: worker("lock", name, holderS=14, timeoutMs=0) is True)
+
+
 def test_acquisition_that_is_answered_too_late_is_repeated(worker, url, proxy, name):
     tokens = []
 
@@ -223,11 +228,8 @@ def test_paused_holder_keeps_a_lock_that_the_cluster_still_has(worker, proxy, na
     assert worker("release", name) is True
 
 
-def test_each_cluster_of_a_fleet_has_its_own_lease(start, started, name):
-    urls = {cluster: started().endpoints[0] for cluster in "ab"}
-    words = ["fleet", "create", *(f"{cluster}={url}" for cluster, url in urls.items())]
-    assert CliRunner().invoke(cli, words, env={"LASTGOOD_ENDPOINTS": urls["a"]}).exit_code == 0
-    worker = start([urls["a"]])
+def test_each_cluster_of_a_fleet_has_its_own_lease(start, fleet_urls, name):
+    worker = start(fleet_urls)
     names = [f"{name}-{number}" for number in range(20)]
     assert [worker("lock", each, holderS=3) for each in names] == [True] * len(names)
     time.sleep(4)
