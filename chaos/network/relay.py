@@ -60,5 +60,6 @@ class ClientRelay:
 
 
 def _abort_all(writers: set[asyncio.StreamWriter]) -> None:
-    while writers:
-        writers.pop().transport.abort()
+    for writer in writers:
+        writer.transport.abort()
+    writers.clear()

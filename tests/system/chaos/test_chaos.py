@@ -80,7 +80,6 @@ def test_acknowledgement_before_sync_is_detected(tmp_path, monkeypatch):
 @pytest.mark.parametrize(("plant", "failed_checks"), [(None, set()), ("open-fence", {"former holders are fenced"})])
 def test_locks_scenario_fails_only_with_a_broken_fence(tmp_path, plant, failed_checks):
     _, broken, told = hurt("locks", 1, tmp_path, plant=plant)
-    print(told)
     assert broken == failed_checks, told
     assert "holders exclude each other: True" in told
 
