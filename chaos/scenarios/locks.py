@@ -7,7 +7,6 @@ The verdict does not rely on what the cluster or the SDK says about the lock. Th
 import asyncio
 import json
 import signal
-import sys
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable
@@ -20,8 +19,9 @@ from lastgood_server.chaos.drill import RECOVERY_S_MAX, FaultDrill
 from lastgood_server.chaos.network.relay import ClientRelay
 from lastgood_server.chaos.scenarios.base import SMALL_SETTINGS, Scenario
 from lastgood_server.chaos.verdict.findings import Finding
+from lastgood_server.tools.local import NODE_COMMAND
 
-WORKER_COMMAND: Final = (sys.executable, "-m", "lastgood_server.chaos.clients.lock_worker")
+WORKER_COMMAND: Final = (*NODE_COMMAND[:-1], "lastgood_server.chaos.clients.lock_worker")
 WORKERS: Final = 3
 NAME: Final = "locked-match"
 STATE_PATH: Final = f"/v1/spaces/{NAME}/state"
@@ -55,7 +55,7 @@ class _Contest:
         relay = ClientRelay()
         cluster = self.drill.cluster
         urls = [await relay.listen(url) for url in cluster.endpoints]
-        arguments = (NAME, cluster.folder / "lock-witness", *urls)
+        arguments = (NAME, str(cluster.folder / "lock-witness"), *urls)
         worker = await asyncio.create_subprocess_exec(*WORKER_COMMAND, *arguments, stdout=asyncio.subprocess.PIPE)
         self._workers.append((worker, relay, asyncio.create_task(self._record_events(worker, relay))))
 
