@@ -1,10 +1,13 @@
 """During a rolling upgrade, an index cannot be created, and no node returns an unordered listing for `order_by`."""
 
+from decimal import Decimal
 from pathlib import Path
 
 import pytest
+from click.testing import CliRunner
 
 import lastgood
+from lastgood_server.tools.cli.main import cli
 from lastgood_server.tools.local import LocalCluster
 from tests.compat.releases import LAST, LEVELS, environ_of
 from tests.system.contract_client import get
@@ -49,3 +52,14 @@ def test_indexes_are_refused_until_all_nodes_are_upgraded(tmp_path: Path) -> Non
             store.create_index("player:", "rating")
             assert [row.space for row in store.states("player:", order_by="rating")] == ["player:bob", "player:ann"]
         upgraded.stop()
+
+
+def test_released_nodes_form_a_fleet_and_refuse_typed_literals(tmp_path: Path) -> None:
+    first, second = (LocalCluster.create(tmp_path / name, nodes=1, env=environ_of(LAST)) for name in "ab")
+    with first.up(), second.up():
+        result = CliRunner().invoke(cli, ["fleet", "create", f"a={first.endpoints[0]}", f"b={second.endpoints[0]}"])
+        assert result.exit_code == 0, result.output
+        with lastgood.sync.connect(first.endpoints) as store:
+            store.put("order:1", {"price": 5})
+            with pytest.raises(lastgood.BadRequest):
+                list(store.states("order:", t"price != {Decimal(5)}"))

@@ -23,8 +23,6 @@ TOKEN: Final = re.compile(
     re.X,
 )
 _SYMBOLS: Final = ("==", "=", "!=", "<>", "<=", ">=", "<", ">", "in")
-# A class stores these as text, which `=` compares exactly, although 4.5 and 4.50 are the same amount.
-_TYPES_WITH_SEVERAL_SPELLINGS: Final = (Decimal, date, time, timedelta)
 
 
 def is_query(text: str) -> bool:
@@ -41,11 +39,11 @@ def condition_text(where: str | Template | None) -> str | None:
     text = ""
     for preceding, placeholder, following in zip(where.strings, where.interpolations, where.strings[1:], strict=False):
         path, symbol = _path_and_symbol(preceding, placeholder, following)
-        text += preceding[: path.start(path.lastindex or 0)] + _comparison(path[0].lstrip(), symbol, placeholder.value)
+        text += f"{preceding.rstrip()} {_operand(path, symbol, placeholder.value)}"
     return text + where.strings[-1]
 
 
-def _path_and_symbol(preceding: str, placeholder: Interpolation[Any], following: str) -> tuple[re.Match[str], str]:
+def _path_and_symbol(preceding: str, placeholder: Interpolation[Any], following: str) -> tuple[str, str]:
     tokens: list[re.Match[str]] = []
     end = 0
     while token := TOKEN.match(preceding, end):  # stops at a quotation mark that is not closed
@@ -58,51 +56,37 @@ def _path_and_symbol(preceding: str, placeholder: Interpolation[Any], following:
             f"{{{placeholder.expression}}} must directly follow a field and an operator, without quotes or a format, "
             "as in t'region = {region}' or t'region in {regions}'"
         )
-    return tokens[-2], symbol
+    return tokens[-2][0].lstrip(), symbol
 
 
-def _comparison(path: str, symbol: str, value: object) -> str:
-    if symbol == "in":
-        return _membership(path, value)
-    literal = _literal(value)
-    if _has_several_spellings(value) and symbol in ("=", "=="):
-        return f"({path} >= {literal} and {path} <= {literal} and {path} != null)"
-    if _has_several_spellings(value) and symbol in ("!=", "<>"):
-        return f"({path} < {literal} or {path} > {literal} or {path} = null)"
-    return f"{path} {symbol} {literal}"
-
-
-def _membership(path: str, values: object) -> str:
-    if not isinstance(values, list | tuple | Set):
-        raise TypeError(f"`{path} in` needs a list, a tuple or a set, but got {values!r:.80}")
-    if any(map(_has_several_spellings, values)):
-        return f"({' or '.join(_comparison(path, '=', value) for value in values)})"
-    return f"{path} in ({','.join(map(_literal, values))})"
-
-
-def _has_several_spellings(value: object) -> bool:
-    return isinstance(value.value if isinstance(value, Enum) else value, _TYPES_WITH_SEVERAL_SPELLINGS)
+def _operand(path: str, symbol: str, value: object) -> str:
+    if symbol != "in":
+        return _literal(value)
+    if not isinstance(value, list | tuple | Set):
+        raise TypeError(f"`{path} in` needs a list, a tuple or a set, but got {value!r:.80}")
+    return f"({','.join(map(_literal, value))})"
 
 
 def _literal(value: object) -> str:
-    """Returns JSON. Subclasses are written like their base class, whatever their `repr` is."""
+    """Returns JSON or a typed literal. Subclasses are written like their base class, whatever their `repr` is."""
     match value:
         case Enum():
             return _literal(value.value)
         case None | bool():
             return exact.encode(value).decode()
         case str():
-            return exact.encode(str.__str__(value)).decode()
+            quoted = exact.encode(str.__str__(value)).decode()
+            return f"text({quoted})" if quoted.lower().endswith(' ago"') else quoted  # or it is refused as a time
         case Integral():
             return str(int(value))
         case float() if math.isfinite(value):
             return repr(value if type(value) is exact.Number else float(value))
         case Decimal() if value.is_finite():
-            return str(Decimal(value))
+            return f'decimal("{Decimal(value)}")'
         case date() | time():
-            return _literal(value.isoformat())
+            return f'time("{value.isoformat()}")'
         case timedelta():
-            return msgspec.json.encode(timedelta(value.days, value.seconds, value.microseconds)).decode()
+            return f"time({msgspec.json.encode(timedelta(value.days, value.seconds, value.microseconds)).decode()})"
         case UUID():
             return _literal(str(value))
     raise TypeError(

@@ -3,6 +3,7 @@
 from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from enum import Enum, IntEnum
+from itertools import product
 from string.templatelib import Interpolation, Template
 from uuid import UUID
 
@@ -75,11 +76,27 @@ def test_text_matches_only_itself(text):
 )
 def test_value_is_compared_alike_whether_it_is_stored_with_its_type_or_as_text(value, equal, different):
     for stored_form in (lambda stored: stored), msgspec.to_builtins:
-        for stored, is_equal in (equal, True), (different, False), (None, False):
+        for stored, is_equal in (equal, True), (different, False), (None, False), ("oops", False), ([], False):
             state = {"a": stored_form(stored)}
             assert verdict(t"a = {value}", state) is is_equal
             assert verdict(t"a in {(value,)}", state) is is_equal
             assert verdict(t"a != {value}", state) is not is_equal
+
+
+def test_value_equals_no_value_of_another_kind():
+    midnight = datetime(2027, 1, 5)
+    values = [midnight.replace(tzinfo=UTC), midnight, midnight.date(), Decimal(20270105), time(), time(tzinfo=UTC)]
+    for stored_form in (lambda stored: stored), msgspec.to_builtins:
+        for value, stored in product(values, repeat=2):
+            assert verdict(t"a = {value}", {"a": stored_form(stored)}) is (stored is value)
+            assert verdict(t"a != {value}", {"a": stored_form(stored)}) is (stored is not value)
+
+
+def test_typed_values_can_be_ordered_and_listed():
+    days = [date(2027, 1, 1) + timedelta(days) for days in range(200)]
+    assert verdict(t"a in {days}", {"a": "2027-07-19"}) is True
+    assert verdict(t"a > {Decimal(5)} and b < {days[1]}", {"a": "10", "b": "2027-01-01T23:00Z"}) is True
+    assert verdict(t"a < {'long ago'}", {"a": "ann"}) is True
 
 
 def test_listed_number_keeps_its_digits():
