@@ -63,6 +63,7 @@ EXCEPTIONS = {
         "cluster/ui/event-stream.js:message.split(",
         "cluster/ui/warnings.js:.replace(/^lastgood ",
         "sdk/lastgood/client/repair/caveats.py:_describe_type_changes",
+        "sdk/lastgood/conventions/conditions.py:_literal",
         "sdk/lastgood/conventions/moments.py:parse_relative_time",
         "tools/cli/extensions/sql/sqlshell.py:_dump",
         "tools/cli/states/delete_many.py:read_deleted_names",
