@@ -89,6 +89,8 @@ class Update(Struct, frozen=True):
     reason: Reason for the rollback. An open update that was extended by the maximum deadline reports `waits for a
         decision`.
     writers: For an aborted update, the connected clients that recently wrote to its spaces. Absent if there are none.
+    replaced_ttls: For up to 100 spaces whose deadline the rollback changed, the TTL that was left before it, or
+        `never`. An undo must set these again.
 
     >>> update = await store.updates.open([room.name], label="v2", deadline_s=60)
     >>> update.state, (await store.updates.confirm(update)).state
@@ -115,6 +117,7 @@ class Update(Struct, frozen=True):
     touched: int | UnsetType = UNSET
     made: int | UnsetType = UNSET
     epoch: int | UnsetType = UNSET
+    replaced_ttls: dict[str, str] | UnsetType = UNSET
 
 
 @operation("POST", f"{SPACE}/updates", Role.WRITE, Update, "update_in_progress", status=201, reach="named")

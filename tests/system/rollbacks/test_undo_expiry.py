@@ -133,3 +133,46 @@ def test_expired_space_is_restored_after_a_rollback_has_deleted_its_successor(ru
     report = user.run("rollback", "--to", "good", "--prefix", prefix)
     user.run(*shlex.split(re.search(r"`lastgood (space restore --expired .*?)`", report)[1]))
     assert store.get(name) == {"items": 1}
+
+
+def abort_output(user, prefix, names, deploy):
+    """Runs `deploy` during an update of the names, or else of the prefix, and aborts the update."""
+    update = user.json("update", "open", *(names or ["--prefix", prefix]), "--label", "v2", "--deadline", "5m")
+    deploy()
+    return user.run("update", "abort", update["id"]), user.run("update", "show", update["id"])
+
+
+@pytest.mark.parametrize("lists_spaces", [False, True])
+def test_abort_prints_the_commands_that_recover_an_expired_space(running, tmp_path, store, prefix, lists_spaces):
+    user, names = User(running, tmp_path), [f"{prefix}1", f"{prefix}2"]
+    for name in names:
+        store.put(name, {"gold": 17}, ttl="1h")
+
+    def deploy():
+        store.put(names[0], {"gold": -1}, ttl="1h")
+        expire_now(store, names[0])
+
+    outputs = abort_output(user, prefix, names if lists_spaces else None, deploy)
+    commands, shown_commands = (re.findall(r"`lastgood ((?:space|rollback) .*?)`", text) for text in outputs)
+    assert commands == shown_commands
+    for command in commands:
+        user.run(*shlex.split(command.replace("NAME", names[0]).removesuffix(" --dry-run")))
+    assert store.get(names[0]) == {"gold": 17}
+
+
+@pytest.mark.parametrize("lists_spaces", [False, True])
+def test_printed_undo_of_an_abort_returns_the_deadlines_too(running, tmp_path, store, prefix, lists_spaces):
+    user, names = User(running, tmp_path), [f"{prefix}1", f"{prefix}2"]
+    store.put(names[0], "old document")
+    store.put(names[1], "old session", ttl="1h")
+
+    def deploy():
+        for name, ttl in zip(names, ["2h", None], strict=True):
+            store.delete(name)
+            store.put(name, "new", ttl=ttl)
+
+    output, _ = abort_output(user, prefix, names if lists_spaces else None, deploy)
+    assert [hours_left(store, name) for name in names] == [None, 1]
+    for command in re.search(r"undo it: (.*)", output)[1].split("; "):
+        user.run(*shlex.split(command)[1:])
+    assert [(store.get(name), hours_left(store, name)) for name in names] == [("new", 2), ("new", None)]

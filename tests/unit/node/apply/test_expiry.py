@@ -333,7 +333,7 @@ def test_abort_leaves_a_changed_deadline_alone(updating, ttls_ms):
 def test_reused_name_starts_without_the_deadline_and_regains_it_at_an_abort(updating):
     updating.apply(ops.DeleteSpaceOp("s-session"), plain_put("s-session"), ops.DeleteSpaceOp("s-doc"), put("s-doc"))
     assert [updating.left_ms(name) for name in ("s-doc", "s-session")] == [TTL_MS, None]
-    updating.one(ops.AbortUpdateOp(1))
+    assert updating.one(ops.AbortUpdateOp(1)).replaced_ttls == {"s-doc": TTL_MS, "s-session": None}
     assert [updating.left_ms(name) for name in ("s-doc", "s-session")] == [None, TTL_MS]
     updating.wait(TTL_MS)
     assert updating.names() == ["s-doc"]

@@ -179,3 +179,13 @@ async def test_deleted_space_is_reported_if_a_later_deadline_keeps_it_deleted(le
     assert report.deadlines == [row]
     assert sum_results([report, report]).deadlines == [replace(row, overdue=2)]
     assert f"space restore --prefix guild: --since {EXPIRY} --until {EXPIRY} --ttl never" in report.warnings[-1]
+
+
+async def test_rollback_to_an_update_names_the_spaces_that_have_left_it(leader):
+    leader.one(ops.OpenUpdateOp("v2", 60_000, spaces=["cart:long", "guild:1"]))
+    leader.one(ops.ExpireOp("cart:long", 1))
+    advance(leader, 6_000)
+    leader.one(ops.AbortUpdateOp(1))
+    leader.one(ops.RestoreSpaceOp("cart:long"))
+    assert "cart:long" in (await leader.ask(prefix=None, to="update:v2")).notice
+    assert (await leader.ask(prefix="guild:", to="update:v2")).notice is UNSET
