@@ -111,7 +111,9 @@ def test_put_without_a_ttl_is_refused_on_every_path(cluster):
             assert (response.status, response.body["overrides"]) == (428, ["ttl"])
         for ttl in ("never", "1h"):  # the large state is staged
             assert cluster.put(node, data=json.dumps(ttl * 5_000).encode(), ttl=ttl).status == 200
-            assert (cluster.ask("getSpace", node).body["expires"] is None) == (ttl == "never")
+            response = cluster.ask("getSpace", node)
+            assert response.status == 200, response.body
+            assert (response.body["expires"] is None) == (ttl == "never")
 
 
 def test_election_does_not_delay_a_deadline(cluster):
@@ -123,11 +125,11 @@ def test_election_does_not_delay_a_deadline(cluster):
 
 def test_rolling_restart_of_an_idle_cluster_does_not_delay_a_deadline(cluster):
     deadline_s = cluster.add_session(9)
-    cluster.world.run(3)
+    cluster.world.run(1.5)  # all of this precedes the first audit, whose entry would tell the time
     for node in cluster.followers:
         node.crash()
         node.start()
-        cluster.world.run(1)
+        cluster.world.run(0.7)
     cluster.world.leader.crash()
     cluster.assert_expires_at(deadline_s)
 
@@ -153,25 +155,6 @@ def test_outage_and_the_replay_of_the_journal_count(cluster):
     cluster.world.watch = SlowReplay()
     cluster.world.run(3)
     node.start()
-    cluster.assert_expires_at(deadline_s)
-
-
-def test_outage_counts_once_if_a_node_that_kept_running_leads_next(cluster):
-    deadline_s = cluster.add_session(14)
-    survivor, restarted = cluster.followers
-    leader = cluster.world.leader
-    cluster.world.run(0.3)
-    cluster.world.network.cut(leader.name, survivor.name)  # it misses an entry, and so cannot win the election
-    cluster.ask("putSpace", space="other")
-    for node in (leader, restarted):
-        node.crash()
-    cluster.world.network.heal()
-    cluster.world.run(5)
-    restarted.start()
-    cluster.until(lambda: restarted.leads and survivor.machine.registry.deadlines.downtime_ms)
-    restarted.crash()  # before any entry with a timestamp
-    leader.start()
-    cluster.until(lambda: survivor.leads)
     cluster.assert_expires_at(deadline_s)
 
 

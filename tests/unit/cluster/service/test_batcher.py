@@ -152,6 +152,19 @@ def test_clock_is_paused_until_the_cluster_is_seen_running() -> None:
     assert stamper.timestamp_ms() == 10_140
 
 
+def test_downtime_in_the_log_is_not_counted_again() -> None:
+    clock = [500.0]
+    downtime_ms = [0]
+    stamper = EntryTimestamper(lambda: clock[0], log_time=lambda: (10_000, downtime_ms[0]))
+    stamper.sync_to_log(10_000)
+    clock[0] += 60_000  # this node runs while the others are down
+    assert stamper.timestamp_ms() == 70_000
+    downtime_ms[0] = 60_000
+    assert stamper.timestamp_ms() == 10_000
+    clock[0] += 70
+    assert stamper.timestamp_ms() == 10_070
+
+
 def test_leader_change_does_not_extend_deadlines() -> None:
     clock = [500.0]
     stamper = EntryTimestamper(lambda: clock[0])
