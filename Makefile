@@ -129,6 +129,7 @@ trust: setup
 	@$(BIN)/python -m lastgood_server.chaos.sim.cluster --archive --seeds $(TRUST_ARCHIVE_SEEDS) --jobs 2
 	@$(BIN)/python -m lastgood_server.chaos.sim.cluster --trades --seeds $(TRUST_TRADE_SEEDS) --jobs 2
 	@$(BIN)/python -m lastgood_server.chaos.sim.cluster --deadlines --seeds $(TRUST_SEEDS) --jobs 2
+	@$(BIN)/python -m lastgood_server.chaos.sim.cluster --locks --seeds $(TRUST_SEEDS) --jobs 2
 	@for seed in $(TRUST_NEMESES); do \
 	  $(BIN)/lastgood chaos run nemesis --seconds $(TRUST_SECONDS) --seed $$seed --result results/nemesis-$$seed; status=$$?; \
 	  if [ $$status = 5 ]; then continue; fi; \

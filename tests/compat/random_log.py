@@ -94,7 +94,8 @@ class RandomLog:
             7: [self.write_jointly, self.write_jointly],
             8: [self.put, self.put, self.delete_and_put],
             9: [self.temporary_snapshots, self.choose_baseline, self.add_during_update],
-            14: [self.rollback_one_key, self.change_index, self.expire, self.write_with_ttl, self.create_with_ttl],
+            14: [self.rollback_one_key, self.change_index, self.expire, self.write_with_ttl, self.create_with_ttl,
+                 self.acquire_lock, self.release_lock, self.write_fenced],
         }  # fmt: skip
 
     def fill(self, entries: int) -> Replay:
@@ -459,6 +460,22 @@ class RandomLog:
         if self.maybe(True, 0.3):
             return ops.ExpiringRestoreOp(self.name(), self.ident(), ttl_ms=self.maybe(self.ttl_ms(), 0.8))
         return ops.ExpiringCreateOp(self.name(), self.ident(), ttl_ms=self.ttl_ms())
+
+    def acquire_lock(self) -> ops.LogOperation:
+        return ops.AcquireLockOp(self.name(), ops.HolderRecord(self.rng.choice("ab"), 10_000), self.ident())
+
+    def lock_token(self, name: str) -> int:
+        return self.registry.lock_token(name) if self.maybe(True, 0.8) else 1
+
+    def release_lock(self) -> ops.LogOperation:
+        name = self.name()
+        if self.maybe(True, 0.3):
+            return ops.EndLeaseOp(self.lock_token(name))
+        return ops.ReleaseLockOp(name, self.maybe(self.lock_token(name), 0.7), self.ident())
+
+    def write_fenced(self) -> ops.LogOperation:
+        name = self.name()
+        return ops.Tx(name, self.writes(), ops.Fenced(0, None, {name: self.lock_token(name)}))
 
     def change_index(self) -> ops.LogOperation:
         prefix, fields = self.rng.choice(PREFIXES), self.rng.sample("abcdefghijk", self.rng.randint(1, 6))

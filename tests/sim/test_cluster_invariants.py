@@ -29,6 +29,14 @@ def test_spaces_expire_as_the_model_predicts(seed: int) -> None:
     assert seed or verdict.counts["expired"]
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(8))
+def test_locks_exclude_and_fence_as_the_model_predicts(seed: int) -> None:
+    verdict = run_seed(seed, 3, locks=True)
+    assert not verdict.violations
+    assert seed or verdict.counts["fenced"]
+
+
 def test_five_node_cluster_preserves_invariants() -> None:
     """This seed rolls a prefix back to an update of named spaces, while another one of them is in an open update."""
     verdict = run_seed(1, 5)

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 from lastgood_server.chaos.sim.cluster.answers import code_of
 from lastgood_server.chaos.sim.cluster.deadlines import use_deadlines
 from lastgood_server.chaos.sim.cluster.keys import use_keys
+from lastgood_server.chaos.sim.cluster.locks import use_locks
 from lastgood_server.chaos.sim.cluster.many import PREFIXES, use_many
 from lastgood_server.chaos.sim.cluster.planned import use_planned
 from lastgood_server.chaos.sim.cluster.truth import BYTES, REGISTERS
@@ -135,7 +136,8 @@ class SimClient:
             return None
         row.returned, row.outcome = world.time_s, outcome
         if outcome == "fail":
-            row.result = {"code": code_of(answer)}
+            is_fenced = answer is not None and "lost_token" in answer.body  # this says nothing about the epoch
+            row.result = {"code": "locked" if is_fenced else code_of(answer)}
             yield from self._refresh(seen, row.result["code"])
             return None
         return row, answer.body
@@ -334,6 +336,14 @@ class SimClient:
 
     def deadlines(self, seen: Seen) -> Wait:
         yield from use_deadlines(self, seen)
+
+    def locks(self, seen: Seen) -> Wait:
+        yield from use_locks(self, seen)
+
+    def hold(self, heartbeat: dict[str, Any]) -> Wait:
+        """Sends one heartbeat for a lease to any node, and returns whether it was acknowledged."""
+        response = yield SimRequest(self.rng.choice(self.work.world.names), "holdLock", heartbeat)
+        return response is not None and response.status == 200
 
     def keys(self, seen: Seen) -> Wait:
         """Not about a space."""

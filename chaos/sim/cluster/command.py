@@ -7,6 +7,7 @@ python -m lastgood_server.chaos.sim.cluster --history --seeds 0:500
 python -m lastgood_server.chaos.sim.cluster --archive --seeds 0:500
 python -m lastgood_server.chaos.sim.cluster --trades --seeds 0:500
 python -m lastgood_server.chaos.sim.cluster --deadlines --seeds 0:500
+python -m lastgood_server.chaos.sim.cluster --locks --seeds 0:500
 """
 
 import argparse
@@ -38,6 +39,7 @@ SUMMARY_COUNTERS: Final = (
     "archived",
     "trades",
     "expired",
+    "fenced",
 )
 DETAILED_FAILURES_MAX: Final = 5
 PRINTED_VIOLATIONS_MAX: Final = 3  # per seed
@@ -58,12 +60,13 @@ class ClusterJob(NamedTuple):
     archive: bool = False  # Concentrate on reads of old versions.
     trades: bool = False  # Concentrate on atomic saves.
     deadlines: bool = False  # Let spaces expire.
+    locks: bool = False  # Let clients write under locks.
 
     @property
     def command(self) -> str:
         """Returns the command that reproduces this run."""
         modes = {"--fleet": self.fleet, "--history": self.history, "--archive": self.archive, "--trades": self.trades}
-        modes["--deadlines"] = self.deadlines
+        modes |= {"--deadlines": self.deadlines, "--locks": self.locks}
         options = "".join(f" {flag}" for flag, is_enabled in modes.items() if is_enabled)
         if self.plant:
             options += f" --plant {self.plant}"
@@ -79,7 +82,7 @@ def run_job(job: ClusterJob, *, loud: bool = False) -> Verdict:
         history = job.history or layer == "history"
         archive = job.archive or layer == "archive"
         modes = {"history": history, "archive": archive, "trades": job.trades, "deadlines": job.deadlines}
-        return run_seed(job.seed, job.nodes, plant=job.plant, **modes, loud=loud)
+        return run_seed(job.seed, job.nodes, plant=job.plant, **modes, locks=job.locks, loud=loud)
     except Exception as error:
         if loud:
             raise
@@ -174,6 +177,7 @@ def main(argv: list[str] | None = None) -> int:
     )
     parser.add_argument("--trades", action="store_true", help="clients trade gold with atomic saves")
     parser.add_argument("--deadlines", action="store_true", help="clients give spaces short TTLs")
+    parser.add_argument("--locks", action="store_true", help="clients write under locks, which they may lose")
     parser.add_argument(
         "--archive", action="store_true", help="nodes keep archives, clients ask for old moments; default: 3 or 1 nodes"
     )
@@ -195,6 +199,7 @@ def main(argv: list[str] | None = None) -> int:
             arguments.archive,
             arguments.trades,
             arguments.deadlines,
+            arguments.locks,
         )
 
     node_counts = arguments.nodes or [None]

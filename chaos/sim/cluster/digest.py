@@ -151,7 +151,7 @@ def common_facts(machine: StateMachine) -> Facts:
         bulk.seq, len(bulk.operations), bulk.materialized_count(bulk.taken), tuple(map(astuple, bulk.pending)),
         tuple(bulk.fences), tuple(sorted(bulk.retired_fence_seqs)),
         len(registry.deleted_spaces), registry.deadlines.table.checksum, registry.deadlines.priors.checksum,
-        registry.deadlines.space_count,
+        registry.deadlines.space_count, registry.locks.table.checksum, registry.locks.leases.checksum,
         updates.seq, tuple(updates.open.values()), tuple(sorted(updates.ended)), updates.open_spaces,
         idempotency.reserve_rows, updates.overflow.space_count,
     )  # fmt: skip

@@ -39,6 +39,7 @@ UPDATES: Final = {"updates": 15.0}  # Clients often open updates.
 # Frequent operations on several spaces, which are applied as bulk operations.
 WIDE: Final = {"updates": 15.0, "many": 15.0, "update_spaces_max": 1}
 DEADLINES: Final = {"deadlines": 20.0}
+LOCKS: Final[dict[str, Any]] = {"locks": 30.0, "builds": False}
 BUILDS: Final = {"builds": True}  # a rolling upgrade
 MEMBER_CHANGES: Final = {"operator": 1.0}
 # A short journal, which is compacted so often that an offline node soon needs a snapshot transfer.

@@ -9,6 +9,7 @@ from typing import Final
 from lastgood_server.chaos.sim.cluster import (  # noqa: F401 - importing these registers their plants
     deadlines,
     guards,
+    locks,
     plants_archive,
     plants_consensus,
     plants_fleet,

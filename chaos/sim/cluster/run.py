@@ -14,7 +14,7 @@ from lastgood_server.chaos.sim.cluster.judge import incomplete, judge_history, j
 from lastgood_server.chaos.sim.cluster.members import Operator
 from lastgood_server.chaos.sim.cluster.nemesis import Nemesis
 from lastgood_server.chaos.sim.cluster.patches import Patches
-from lastgood_server.chaos.sim.cluster.planting import INSTALLS, KILLS, LAGGARDS, SHORT
+from lastgood_server.chaos.sim.cluster.planting import INSTALLS, KILLS, LAGGARDS, LOCKS, SHORT
 from lastgood_server.chaos.sim.cluster.plants import PLANTS
 from lastgood_server.chaos.sim.cluster.rooms import RoomsWorkload
 from lastgood_server.chaos.sim.cluster.scenario import (
@@ -71,6 +71,7 @@ def run_seed(
     archive: bool = False,
     trades: bool = False,
     deadlines: bool = False,
+    locks: bool = False,
     loud: bool = False,
 ) -> Verdict:
     """Runs one seed on `nodes` founders, with a planted bug if one is named. `history`: about changes of members.
@@ -80,6 +81,8 @@ def run_seed(
         scenario = replace(scenario, trades=trades)
         if deadlines:
             scenario = with_deadlines(scenario, seed)
+        if locks:
+            scenario = replace(scenario, **LOCKS)
         if plant is not None:
             PLANTS[plant].plant(stack)
             scenario = replace(scenario, **PLANTS[plant].sizes)
@@ -108,6 +111,7 @@ def run_seed(
         checker.transfers.observe(patches)
         run.go()
         checker.counts["expired"] = checker.truth.deadlines.expired_count
+        checker.counts["fenced"] = checker.truth.locks.fenced_count
         trace = world.fingerprint()
     return Verdict(seed, world.violations, dict(checker.counts), round(world.time_s, 2), trace)
 

@@ -107,6 +107,7 @@ class Scenario:
     many: float = 0.0  # the weight of snapshots and rollbacks of many spaces, and of restoring deleted spaces
     planned: float = 0.0  # the weight of rollbacks to a time, and of selected spaces or fields
     deadlines: float = 0.0  # the weight of setting deadlines and restoring expired spaces; wall clocks are then correct
+    locks: float = 0.0  # the weight of holding a lock for a few writes
     keys: float = 0.0  # the weight of key-value requests
     operator: float = MEMBER_CHANGE_PROBABILITY  # the probability that the membership changes during the run
     plans: dict[str, float] | None = None  # replaces the usual weights of the operator's plans (`members.py`)

@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 from lastgood_server.chaos.sim.cluster.deadlines import DeadlinesTruth
 from lastgood_server.chaos.sim.cluster.digest import Look, Memory, encoded_crc
 from lastgood_server.chaos.sim.cluster.keys import KeysTruth
+from lastgood_server.chaos.sim.cluster.locks import LocksTruth
 from lastgood_server.chaos.sim.cluster.many import ManyTruth
 from lastgood_server.chaos.sim.cluster.past import PastTruth
 from lastgood_server.chaos.sim.cluster.planned import PlannedTruth
@@ -147,6 +148,7 @@ class Truth:
         self.planned = PlannedTruth(self)
         self.keys = KeysTruth(self)
         self.deadlines = DeadlinesTruth(self)
+        self.locks = LocksTruth(bad, now_s)
         self.past: PastTruth | None = None  # in runs with an archive
         self.after_entry: Callable[[int, StateMachine], None] = lambda index, machine: None
         self.trades: set[str] = set()  # IDs of committed atomic saves
@@ -214,6 +216,7 @@ class Truth:
         self.planned.note(index, command.wall_ms)
         self.updates.look(index, machine, shown)
         self.deadlines.look(index, machine)
+        self.locks.look(index, machine)
         self.keys.look(index, machine)
         self.after_entry(index, machine)
         self._before_s = self._now_s()
@@ -305,7 +308,7 @@ class Truth:
         ident = ident.ident if isinstance(ident, Authored) else ident
         if ident is not None and not self._decided(index, ident, outcome, machine):
             return
-        if replayed:
+        if replayed or not self.locks.operation(index, operation, outcome):
             return
         kind = type(operation)
         if kind is StagePart and not isinstance(outcome, Refusal):

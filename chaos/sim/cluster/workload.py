@@ -64,6 +64,7 @@ class Workload:
         action_weights["keys"] = scenario.keys
         action_weights["planned"] = scenario.planned
         action_weights["deadlines"] = scenario.deadlines
+        action_weights["locks"] = scenario.locks
         self.keys_acked = 0  # the index of the newest key change that any client has seen
         self._action_weights = MEMBERSHIP_RUN_WEIGHTS if scenario.history else action_weights
         self._probe_status: str | None = None  # the result of `probe`, or None before it has started

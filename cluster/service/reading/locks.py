@@ -18,7 +18,7 @@ class LockReads:
         self._barrier = barrier
         self._machine = machine
         self._locks = machine.lock_reader
-        self.waits = LongPolls(barrier, "locks", self._has_changed, self._build_response, verifies_changes=True)
+        self.waits = LongPolls(barrier, "locks", self._has_changed, self._build_response)
         machine.set_lock_listener(self.waits.notify_changed)
 
     def get_lock(self, args: requests.GetLock, reply: Reply) -> Waiter | None:

@@ -39,8 +39,7 @@ class LongPolls:
     """Manages the long polls for one `subject`, which is "keys", "spaces" or "locks".
 
     `has_changed` and `build_response` receive the target and the index that the client last saw. `newest_index` returns
-    the highest index that this cluster has issued, and a higher index from a client is treated as unknown. With
-    `verifies_changes`, a notification ends only the polls for which `has_changed` confirms it.
+    the highest index that this cluster has issued, and a higher index from a client is treated as unknown.
     """
 
     def __init__(
@@ -50,10 +49,7 @@ class LongPolls:
         has_changed: Callable[[WatchTarget, int], bool],
         build_response: Callable[[WatchTarget, int], Answer],
         newest_index: Callable[[], float] = lambda: inf,
-        *,
-        verifies_changes: bool = False,
     ) -> None:
-        self._verifies_changes = verifies_changes
         self._barrier = barrier
         self._subject = subject
         self._has_changed = has_changed
@@ -159,7 +155,7 @@ class LongPolls:
         changed_targets = self._changed_targets
         self._changed_targets = {}
         for target in changed_targets:
-            if target in self._waiters and self._is_due(target):
+            if target in self._waiters:
                 waiters = self._remove_target(target)
                 try:
                     response = self._build_response(target, min(waiters.values()))
@@ -170,11 +166,6 @@ class LongPolls:
                     response = problem("internal", "the read failed; see the node's log")
                 self._unsent_responses.extend((waiter, response) for waiter in waiters)
         self._send_responses()
-
-    def _is_due(self, target: WatchTarget) -> bool:
-        if self._is_stopping or not self._verifies_changes:
-            return True
-        return any(self._has_changed(target, index) for index in set(self._waiters[target].values()))
 
     def _send_responses(self) -> None:
         """Sends a few responses, and leaves the rest for the next iteration of the event loop."""

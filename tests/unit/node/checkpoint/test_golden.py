@@ -28,6 +28,7 @@ from lastgood_server.node.log.commands import (
     RESUMED,
     UNCOMPRESSED_MARKER,
     AbortUpdateOp,
+    AcquireLockOp,
     Authored,
     CreateIndexOp,
     CreateSpaceOp,
@@ -41,6 +42,7 @@ from lastgood_server.node.log.commands import (
     OpenUpdateOp,
     PurgeOp,
     RaiseLevel,
+    ReleaseLockOp,
     Replacement,
     ReplacePartsOp,
     RestoreSpaceOp,
@@ -69,6 +71,7 @@ from lastgood_server.node.log.levels import (
     Build,
 )
 from lastgood_server.node.log.limits import POSITION_BITS, StateLimits
+from lastgood_server.node.log.results import HolderRecord
 from lastgood_server.node.pages.heap import HeapSet
 from lastgood_server.node.pages.page_table import FROZEN, Leaf
 from lastgood_server.node.rollback import fences, many_spaces
@@ -123,6 +126,8 @@ def test_level_1_rows_match_golden_file(tmp_path):
         "kv",
         "kv_author",
         "kv_log",
+        "lease",
+        "lock",
         "mark",
     }
     assert_golden(GOLDEN, found)
@@ -289,6 +294,15 @@ def test_purges_match_golden_file(tmp_path):
     node.apply(PurgeOp(), now_ms=2_000)
     node.checkpoint()
     assert_golden(GOLDEN.parent / "checkpoint-purges.txt", listing(node, ("purge",)), level=14)
+
+
+def test_locks_match_golden_file(tmp_path):
+    node = DurableNode(str(tmp_path / "n"), [], level=14)
+    holder, request_id = HolderRecord("h1", 10_000), Authored(Author("ci", "game 2", "10.0.0.7"), Key("k", b"f" * 16))
+    node.apply(AcquireLockOp("held", holder, request_id), AcquireLockOp("broken", holder), now_ms=1_000)
+    node.apply(ReleaseLockOp("broken"), now_ms=1_000)
+    node.checkpoint()
+    assert_golden(GOLDEN.parent / "checkpoint-locks.txt", listing(node, ("lock", "lease", "key")), level=14)
 
 
 def test_retired_fences_match_golden_file(tmp_path, monkeypatch):

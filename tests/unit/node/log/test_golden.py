@@ -16,6 +16,7 @@ from lastgood_server.node.archive.run import Run
 from lastgood_server.node.log.commands import (
     AbortUpdateOp,
     AbsenceOp,
+    AcquireLockOp,
     AdoptOp,
     Audit,
     Authored,
@@ -31,6 +32,7 @@ from lastgood_server.node.log.commands import (
     DeleteSnapshotOp,
     DeleteSpaceOp,
     DeleteUnchangedOp,
+    EndLeaseOp,
     ExpireIfDueOp,
     ExpireOp,
     ExpiringCreateOp,
@@ -38,6 +40,7 @@ from lastgood_server.node.log.commands import (
     ExpiringRestoreOp,
     ExpiringTx,
     ExtendUpdateOp,
+    Fenced,
     GrowUpdateOp,
     GuardedCreateOp,
     GuardedRestoreOp,
@@ -60,6 +63,7 @@ from lastgood_server.node.log.commands import (
     RecallOp,
     RecallSpacesOp,
     RefoundOp,
+    ReleaseLockOp,
     Replacement,
     ReplacePartsOp,
     ReplaceSpacesOp,
@@ -355,6 +359,19 @@ def test_encoding_of_deadlines_is_stable():
     ]
     raw = encode_command(operations, stamp_ms=1, wall_ms=2)
     assert_golden(GOLDEN / "command-deadlines.bin", raw, level=14)
+    assert decode_command(raw).operations == operations
+
+
+def test_encoding_of_locks_is_stable():
+    token = 2**52 + 7
+    operations = [
+        AcquireLockOp("a", HolderRecord("h1", 10_000), WithCaller("ci"), lost_lease=token),
+        Tx("a", [(0, memoryview(b"abc"))], Fenced(3, Key("k", b"\x07" * 16), {"a": token})),
+        ReleaseLockOp("a", token, WithCaller("ci")),
+        EndLeaseOp(token),
+    ]
+    raw = encode_command(operations, stamp_ms=1, wall_ms=2)
+    assert_golden(GOLDEN / "command-locks.bin", raw, level=14)
     assert decode_command(raw).operations == operations
 
 
