@@ -28,7 +28,7 @@ class DeadlineCounts:
 
 
 def count_deadlines(
-    registry: Registry, prefix: str, is_selected: Callable[[str], bool], since_ms: int
+    registry: Registry, prefix: str, is_selected: Callable[[str], bool], since_ms: int, *, is_rollback: bool
 ) -> Iterator[dict[str, DeadlineCounts] | None]:
     """Returns the counts by prefix. Each group of names has its own, so that it can be restored without the others."""
     counts = defaultdict[str, DeadlineCounts](DeadlineCounts)
@@ -65,7 +65,9 @@ def count_deadlines(
     for group, purge in registry.purges.with_deadline():
         # The empty group stands for all that did not fit. It must not add a warning to a neighbour's report.
         contains_prefix = bool(group) and group == name_group(prefix)
-        if purge.deleted_ms >= since_ms and (contains_prefix or (group.startswith(prefix) and is_selected(group))):
+        # A rollback would have deleted the spaces that were created after its moment.
+        is_in_period = purge.deleted_ms >= since_ms and not (is_rollback and purge.created_ms > since_ms)
+        if is_in_period and (contains_prefix or (group.startswith(prefix) and is_selected(group))):
             for row in rows_of(group):
                 row.purged_ms = max(row.purged_ms or 0, purge.deleted_ms)
 

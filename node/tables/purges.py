@@ -20,11 +20,12 @@ WITH_DEADLINE: Final = "d"
 
 
 class Purge(Struct, array_like=True, frozen=True, gc=False):
-    """The maxima over the purged deletions of one row."""
+    """The maxima over the purged deletions of one row, and the earliest creation of their spaces."""
 
     deleted_ms: int  # wall time
     counter: int  # the epoch counter at the deletion, which orders deletions exactly; 0 if it is unknown
     due_ms: int = 0  # the deadline, until which a rollback would have restored the space
+    created_ms: int = 0  # wall time
 
 
 class PurgeTable:
@@ -49,7 +50,10 @@ class PurgeTable:
     def _merge(self, row_name: str, purge: Purge) -> Purge:
         old = self.table.rows.get(row_name, purge)
         row = Purge(
-            max(old.deleted_ms, purge.deleted_ms), max(old.counter, purge.counter), max(old.due_ms, purge.due_ms)
+            max(old.deleted_ms, purge.deleted_ms),
+            max(old.counter, purge.counter),
+            max(old.due_ms, purge.due_ms),
+            min(old.created_ms, purge.created_ms),
         )
         self.table.put(row_name, row)
         return row

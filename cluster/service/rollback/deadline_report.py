@@ -11,10 +11,17 @@ from lastgood_server.node.machine import StateMachine
 
 
 async def report_deadlines(
-    machine: StateMachine, prefix: str, since_ms: int, is_selected: Callable[[str], bool] = lambda name: True
+    machine: StateMachine,
+    prefix: str,
+    since_ms: int,
+    is_selected: Callable[[str], bool] = lambda name: True,
+    *,
+    is_rollback: bool = False,
 ) -> list[Deadlines] | UnsetType:
     """This cannot fail, so it may follow a rollback that has been committed."""
-    counts = await run_slices_yielding(machine.rollback_reader.count_deadlines_in_slices(prefix, is_selected, since_ms))
+    counts = await run_slices_yielding(
+        machine.rollback_reader.count_deadlines_in_slices(prefix, is_selected, since_ms, is_rollback=is_rollback)
+    )
     rows = [
         Deadlines(
             group,

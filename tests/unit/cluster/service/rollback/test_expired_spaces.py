@@ -189,3 +189,13 @@ async def test_rollback_to_an_update_names_the_spaces_that_have_left_it(leader):
     leader.one(ops.RestoreSpaceOp("cart:long"))
     assert "cart:long" in (await leader.ask(prefix=None, to="update:v2")).notice
     assert (await leader.ask(prefix="guild:", to="update:v2")).notice is UNSET
+
+
+async def test_purged_spaces_that_are_newer_than_the_moment_concern_only_the_changes(leader):
+    create(leader, "guild:new", 1)
+    advance(leader, 6_000)
+    leader.one(ops.PurgeOp())
+    responses = []
+    await leader.changes.get_changes(requests.GetChanges(prefix="guild:", since=TIME), responses.append)
+    assert responses[0].body.deadlines == [Deadlines("guild:", 0, 0, purged=rfc3339(1_006_000))]
+    assert (await leader.ask(prefix="guild:", to=TIME)).deadlines is UNSET
