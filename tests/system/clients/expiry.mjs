@@ -24,6 +24,12 @@ const calls = {
   ttlOfHandleChange: async ({ name }) => (await client.room(name)).change(() => {}, {}, { ttl: '1h' }),
   ttlOfChange: async ({ name }) => client.change([await client.room(name)], () => {}, {}, { ttl: '1h' }),
   ttlOfExistingRoom: ({ name }) => client.room(name, { create: false, ttl: '1h' }),
+  bareTtlOfRoom: ({ name }) => client.room(name, '1h'),
+  numberOfRoom: ({ name }) => client.room(name, 3600),
+  misspeltTtlOfRoom: ({ name }) => client.room(name, { TTL: '1h' }),
+  ttlAsDefaultOfHandleChange: async ({ name }) => (await client.room(name)).change(() => {}, { ttl: '1h' }),
+  ttlAsDefaultOfChange: async ({ name }) => client.change([await client.room(name)], () => {}, { ttl: '1h' }),
+  defaultWithTtlField: async ({ name }) => (await client.room(name, {})).change(() => {}, { ttl: 64 }),
   notANumber: ({ name }) => client.put(name, {}, { ttl: NaN }),
   omittedTtl: ({ name }) => client.expire(name),
 };

@@ -155,7 +155,10 @@ def test_javascript_refuses_numbers_and_misplaced_ttls(call, running, name):
     for ttl in (1800, 1_800_000, 0, True, False):
         assert {call(running.endpoints, kind, name, state=1, ttl=ttl) for kind in CALLS_WITH_TTL} == {"TypeError"}
     mistakes = "ttlAsDefault ttlOfHandlePut ttlOfHandleChange ttlOfChange ttlOfExistingRoom notANumber omittedTtl"
-    assert {call(running.endpoints, mistake, name) for mistake in mistakes.split()} == {"TypeError"}
+    mistakes += " bareTtlOfRoom numberOfRoom misspeltTtlOfRoom ttlAsDefaultOfHandleChange ttlAsDefaultOfChange"
+    for mistake in mistakes.split():
+        assert call(running.endpoints, mistake, name) == "TypeError", mistake
+    assert call(running.endpoints, "defaultWithTtlField", name) == {"ttl": 64}
 
 
 @pytest.mark.slow
