@@ -41,7 +41,7 @@ QUICK = {
     "split-trade": "6 trades",
     "queue-lost": ("2", "6"),
     "overdue-found": ("2", "4", "6"),
-    "fast-path-unfenced": "8 locks",
+    "token-ignored": "8 locks",
     "heartbeat-ignored": "8 locks",
     "event-dropped": "2 events",
     "own-level": "2 apply",

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from lastgood_server.chaos.sim.cluster.patches import Patches
 from lastgood_server.chaos.sim.cluster.planting import LOCKS, planted
 from lastgood_server.cluster.service.writing.holders import HolderMonitor
+from lastgood_server.node.apply import applier
 from lastgood_server.node.log.commands import AcquireLockOp, EndLeaseOp, Fenced, LogOperation, ReleaseLockOp
 from lastgood_server.node.log.results import HolderRecord, LockDone, Refusal
 from lastgood_server.node.machine import StateMachine
@@ -127,9 +128,10 @@ def use_locks(client: SimClient, seen: Seen) -> Generator[Any, Any]:
 
 
 @planted("apply", sizes=LOCKS)
-def fast_path_unfenced(patches: Patches) -> None:
-    """The fast path for small writes ignores the tokens of locks."""
-    patches.set(small_writes, "check_fence", lambda registry, position: None)
+def token_ignored(patches: Patches) -> None:
+    """Apply ignores the tokens of locks."""
+    for module in (applier, small_writes):
+        patches.set(module, "check_fence", lambda registry, position: None)
 
 
 @planted("apply", sizes=LOCKS)
