@@ -94,7 +94,7 @@ def equals_typed(stored: Any, constant: TypedValue) -> bool:
         return isinstance(number, Decimal) and not number.is_nan() and number == constant
     if type(value) is not type(constant):
         return False
-    if not isinstance(constant, datetime | time):
+    if not isinstance(constant, datetime | time) or not isinstance(value, datetime | time):
         return bool(value == constant)
     operands = operands_by_value(value, constant)
     is_same_kind = (value.utcoffset() is None) == (constant.utcoffset() is None)
