@@ -1,6 +1,7 @@
 """No copy makes a session permanent, and none expires a document whose deadline was removed."""
 
 import json
+import re
 import shutil
 import subprocess
 import threading
@@ -400,3 +401,100 @@ def test_latest_release_refuses_only_copies_with_deadlines(site):
     site.lose()
     assert restore_with_release() == 0
     assert site.hours_left() == {"profile": None, "session": None}
+
+
+def send_chain(site, final_ttl, *, changes_content=True):
+    """Writes the session to the file `base`, a later increment to `increment`, and both to `chain`."""
+    site.store.space(site.session).snapshot(label="base")
+    site.user.run("send", f"{site.session}@base", "base")
+    if changes_content:
+        site.store.put(site.session, {"final": True}, ttl=final_ttl)
+    site.user.run("send", site.session, "increment", "--from", "@base")
+    folder = site.user.folder
+    (folder / "chain").write_bytes((folder / "base").read_bytes() + (folder / "increment").read_bytes())
+    site.lose()
+
+
+@slow
+@only("stream")
+@pytest.mark.parametrize(
+    ("final_ttl", "options", "hours_left"),
+    [
+        (None, [], {"session": None}),
+        (None, ["--ttl", "1d"], {"session": None}),
+        (5 * HOUR, [], {"session": 2}),
+        (HOUR, [], {}),
+    ],
+)
+def test_chain_with_an_expired_base_is_judged_by_its_last_stream(site, monkeypatch, final_ttl, options, hours_left):
+    send_chain(site, final_ttl)
+    advance_clock(monkeypatch, 3 * HOUR)
+    assert ("skipped" in site.user.run("receive", "chain", *options)) == (not hours_left)
+    assert site.hours_left() == hours_left
+    assert not hours_left or site.store.get(site.session) == {"final": True}
+    assert list(site.store.spaces(".receive-")) == []
+
+
+@slow
+@only("stream")
+def test_increment_for_a_missing_replica_advises_a_full_copy(site, monkeypatch):
+    site.store.space(site.session).snapshot(label="base")
+    command = ("send", site.session, "--to", ",".join(site.user.endpoints), "--to-space", site.prefix + "replica")
+
+    async def find_nothing(*_):  # the source is in the same cluster here, and would serve as the base
+        raise incoming.BaseSnapshotNotFound("no base")
+
+    monkeypatch.setattr(incoming, "find_base", find_nothing)
+    assert "omit --from" in site.user.run(*command, "--from", "@base", code=1)
+    site.user.run(*command)
+    assert site.hours_left()["replica"] == 2
+
+
+@slow
+@only("stream")
+@pytest.mark.parametrize("changes_content", [False, True])
+def test_repeated_increment_does_not_bring_back_a_removed_deadline(site, changes_content):
+    send_chain(site, 2 * HOUR, changes_content=changes_content)
+    site.user.run("receive", "chain")
+    site.store.expire(site.session, None)
+    assert "--replace" in site.user.run("receive", "increment")
+    assert site.hours_left() == {"session": None}
+
+
+@slow
+@only("stream")
+def test_interrupted_increment_is_completed_by_the_same_command(site, monkeypatch):
+    send_chain(site, HOUR)
+    site.user.run("receive", "base")
+
+    async def fail(*_, **__):
+        raise lastgood.Unavailable("interrupted")
+
+    with monkeypatch.context() as patched:
+        patched.setattr(incoming, "replace_deadline", fail)
+        site.user.run("receive", "increment", code=3)
+    site.user.run("receive", "increment")
+    assert site.hours_left() == {"session": 1}
+
+
+@slow
+@only("export")
+def test_permanent_row_of_an_export_stays_permanent_with_a_key(site):
+    site.copy()
+    site.store.expire(site.profile, HOUR)
+    site.restore("--key", "space", "--value", "state", "--prefix", site.prefix + "copy-", "--ttl", "5h")
+    assert site.hours_left()[f"copy-{site.profile}"] is None
+    site.restore("--key", "space", "--value", "state", "--replace")
+    assert site.hours_left()["profile"] is None
+
+
+@slow
+@pytest.mark.parametrize(("hours", "changes_content"), [(None, True), (5, False)])
+def test_replacement_prints_the_command_that_undoes_its_deadline(site, hours, changes_content):
+    site.copy()
+    if changes_content:
+        site.store.put(site.session, {"final": True}, ttl=None)
+    site.store.expire(site.session, hours and hours * HOUR)
+    (command,) = re.findall(r"lastgood (expire \S+ \w+)", site.restore("--replace"))
+    site.user.run(*command.split())
+    assert site.hours_left() == {"profile": None, "session": hours}

@@ -95,7 +95,7 @@ def test_row_with_one_field_of_a_state_is_imported_only_with_an_explicit_key():
     row = b'{"space":"a","etag":"x","changed":null,"state":{"language":"en"},"partial":true}'
     with pytest.raises(BadDocument, match="line 1: this row is partial"):
         read(row, key=None)
-    assert read(row, key="space", value="state") == [(1, "u:a", b'{"language":"en"}', UNSET)]
+    assert read(row, key="space", value="state") == [(1, "u:a", b'{"language":"en"}', None)]
     with pytest.raises(BadDocument, match="would replace the whole state of 'a'"):
         list(read_documents(io.BytesIO(row), Layout("space", "state")))
 

@@ -44,7 +44,9 @@ class SpaceReport:
 
     def add_result(self, document: dict[str, Any] | None, text: str, summary_label: str, count: int = 1) -> None:
         """Prints a result, or adds `count` to the summary under a label such as "spaces restored"."""
-        if self._summary_only:
+        # Only its own line tells the user that a permanent space will now be deleted.
+        has_gained_deadline = document is not None and document.get("previous_expires", "") is None
+        if self._summary_only and not has_gained_deadline:
             self._counts[summary_label] += count
             print_notices(document)
         elif document is None:
