@@ -79,7 +79,6 @@ async def _hold_all(endpoints: list[str], names: list[str], pipe: Connection) ->
             await asyncio.Future()
 
     async with lastgood.connect(endpoints) as store:
-        await store.cluster()  # opens the connection
         await asyncio.gather(*map(hold, names))
 
 

@@ -5,6 +5,7 @@ import os
 import threading
 from contextlib import suppress
 from functools import partial
+from unittest.mock import Mock
 
 import pytest
 
@@ -57,6 +58,16 @@ async def test_lock_passes_to_a_waiter_with_a_higher_token(urls, name):
         assert await waiter > lock.token
         assert not lock.lost
         assert [row.space for row in await second.states(name, unlocked=True)] == [name]
+
+
+async def test_first_calls_of_a_client_share_the_request_that_detects_a_fleet(urls, name):
+    async with lastgood.connect(urls) as store:
+        probe = store.stream.call_unless_fleet = Mock(wraps=store.stream.call_unless_fleet)
+        cancelled, *others = (asyncio.create_task(store.home(name)) for _ in range(10))
+        await asyncio.sleep(0)
+        cancelled.cancel()
+        assert set(await asyncio.gather(*others)) == {await store.home(name)}
+        assert probe.call_count == 1
 
 
 WRITES = {
