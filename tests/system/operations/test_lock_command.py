@@ -34,13 +34,14 @@ def lock_command(running, name, *words):
 
 
 @contextmanager
-def holder(running, name, script):
+def holder(running, name, script, wrapper=()):
     """Yields once the script has printed the token. The output ends only when all its processes have ended."""
-    with subprocess.Popen(lock_command(running, name, "sh", "-c", script), stdout=subprocess.PIPE) as process:
+    words = lock_command(running, name, *wrapper, "sh", "-c", script)
+    with subprocess.Popen(words, stdout=subprocess.PIPE) as process:
         try:
             assert int(process.stdout.readline()) == locks(running, name)[0]["token"]
             yield process
-            assert process.communicate(timeout=60)[0] == b""
+            assert process.communicate(timeout=10)[0] == b""
         finally:
             process.kill()
 
@@ -85,6 +86,18 @@ def test_process_group_ends_when_lastgood_is_killed(running, name):
     with holder(running, name, WITH_GRANDCHILD) as process:
         process.kill()
     assert process.returncode == -signal.SIGKILL
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("wrapper", [["timeout", "30"], ["sh", "-c", 'timeout 30 "$@"; true', "sh"]])
+@pytest.mark.parametrize("is_killed", [False, True])
+def test_command_that_starts_its_own_process_group_ends(running, name, wrapper, is_killed):
+    with holder(running, name, "(sleep 30 &); echo $LASTGOOD_LOCK_TOKEN; sleep 30", wrapper) as process:
+        if is_killed:
+            process.kill()
+        else:
+            command(running.endpoints, "unlock", name)
+    assert process.returncode == (-signal.SIGKILL if is_killed else 76)
 
 
 @pytest.mark.slow

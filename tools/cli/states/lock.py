@@ -32,8 +32,9 @@ EXIT_LOCK_LOST: Final = 76
 def lock(client: Client, name: str, command: tuple[str, ...], wait_s: float, holder_s: float) -> None:
     """Run a command while holding a lock.
 
-    The command gets the token in LASTGOOD_LOCK_TOKEN, and receives signals such as SIGTERM. Its whole process group is
-    killed when it exits, when the lock is lost, or when this process dies. Ctrl-Z is ignored.
+    The command gets the token in LASTGOOD_LOCK_TOKEN, and receives signals such as SIGTERM. It is killed, with its
+    process group and descendants, when it exits, when the lock is lost, or when this process dies.
+    Ctrl-Z is ignored.
 
     Exits with the command's status, 75 if the lock is held, 76 if it was lost, or 126 or 127 if the command cannot run.
     """

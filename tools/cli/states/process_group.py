@@ -1,7 +1,7 @@
 """Runs a command in a process group that cannot outlive this process, or the call that has started it.
 
-The leader of the group is a *watchdog*, which kills the group when its pipe from this process closes. It also keeps the
-group's ID from being reused.
+The command leads the group, so a program that starts its own group, such as `timeout`, stays in it. A *watchdog* joins
+the group, and kills it when its pipe from this process closes. It also keeps the group's ID from being reused.
 
 The group gets the terminal only once it tries to use it, so that a pager in the same pipeline keeps working. Ctrl-Z has
 no effect, because a suspended process could neither keep a lock nor kill the group.
@@ -14,7 +14,9 @@ import subprocess
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
-from typing import Final
+from typing import IO, Final
+
+from lastgood_server.tools.cli.states import group_watchdog
 
 FORWARDED_SIGNALS: Final = (
     signal.SIGINT,
@@ -26,13 +28,6 @@ FORWARDED_SIGNALS: Final = (
 )
 TERMINAL_SIGNALS: Final = (signal.SIGTTIN, signal.SIGTTOU)  # they stop a background group that uses the terminal
 FOREGROUND_CHECK_S: Final = 0.2
-_WATCHDOG: Final = """
-import os, signal
-signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
-os.write(1, b".")
-os.read(0, 1)
-os.killpg(0, signal.SIGKILL)
-"""
 
 
 class CannotStart(Exception):
@@ -47,35 +42,58 @@ async def run_in_process_group(command: Sequence[str], environment: Mapping[str,
     """Returns the command's exit status as a shell would. The group is killed at the end, also after a cancellation."""
     has_changed = asyncio.Event()
     with ExitStack() as cleanup:
-        group_id = cleanup.enter_context(_watched_group())
-        cleanup.enter_context(_handling_signals(group_id, has_changed))
-        cleanup.callback(_pass_terminal, group_id, os.getpgrp())
+        watchdog = cleanup.enter_context(_Watchdog())
+        cleanup.enter_context(_handling_signals(watchdog.pid, has_changed))
         try:
-            child = subprocess.Popen(command, env=environment, process_group=group_id, close_fds=False)
+            child = subprocess.Popen(
+                command, env=environment, process_group=0, close_fds=False, preexec_fn=watchdog.join_callers_group
+            )
         except OSError as error:
             raise CannotStart(command[0], error) from None
+        group_id = child.pid
+        cleanup.callback(_pass_terminal, group_id, os.getpgrp())
         cleanup.callback(child.wait)
         cleanup.callback(child.kill)  # it may have left the group
-        cleanup.callback(os.killpg, group_id, signal.SIGKILL)
+        cleanup.callback(os.killpg, group_id, signal.SIGKILL)  # the watchdog may have been killed
+        cleanup.callback(watchdog.kill_group)
         child.returncode = await _wait_for_exit(child.pid, group_id, has_changed)
     return child.returncode if child.returncode >= 0 else 128 - child.returncode
 
 
-@contextmanager
-def _watched_group() -> Iterator[int]:
-    arguments = [sys.executable, "-I", "-S", "-c", _WATCHDOG]
-    with subprocess.Popen(arguments, stdin=subprocess.PIPE, stdout=subprocess.PIPE, process_group=0) as watchdog:
-        if watchdog.stdout is None or not watchdog.stdout.read(1):
+class _Watchdog(subprocess.Popen[bytes]):
+    """The process that runs `group_watchdog`."""
+
+    stdin: IO[bytes]
+    stdout: IO[bytes]
+
+    def __init__(self) -> None:
+        arguments = [sys.executable, "-I", "-S", group_watchdog.__file__]
+        super().__init__(arguments, bufsize=0, stdin=subprocess.PIPE, stdout=subprocess.PIPE, process_group=0)
+        self._read_acknowledgement()
+
+    def _read_acknowledgement(self) -> None:
+        if not self.stdout.read(1):
             raise OSError("the process that supervises the command did not start")
-        yield watchdog.pid
+
+    def join_callers_group(self) -> None:
+        """Is called between fork and exec, so that the command never runs unsupervised."""
+        self.stdin.write(b"%d" % os.getpgrp())
+        self._read_acknowledgement()
+
+    def kill_group(self) -> None:
+        """Waits for the watchdog to finish, but does not reap it, which would free the group's ID."""
+        self.stdin.close()
+        os.kill(self.pid, signal.SIGCONT)
+        self.stdout.read()
 
 
 @contextmanager
-def _handling_signals(group_id: int, has_changed: asyncio.Event) -> Iterator[None]:
+def _handling_signals(watchdog_pid: int, has_changed: asyncio.Event) -> Iterator[None]:
     """A signal that this process ignores, as under `nohup`, stays ignored, also in the command."""
     loop = asyncio.get_running_loop()
 
     def forward(signal_number: int) -> None:
+        group_id = os.getpgid(watchdog_pid)
         os.killpg(group_id, signal_number)
         os.killpg(group_id, signal.SIGCONT)
 
