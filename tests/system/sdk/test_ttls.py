@@ -5,7 +5,7 @@ import json
 import os
 import subprocess
 import time
-from contextlib import AsyncExitStack, ExitStack
+from contextlib import AsyncExitStack
 from datetime import datetime, timedelta
 from functools import partial
 from urllib.request import Request, urlopen
@@ -37,15 +37,6 @@ def hours_left(store: lastgood.sync.Store, name: str) -> int | None:
 
 def count_up(state):
     state["count"] += 1
-
-
-@pytest.fixture(scope="module")
-def fleet_urls(tmp_path_factory):
-    root = tmp_path_factory.mktemp("fleet")
-    with ExitStack() as stack:
-        urls = {name: stack.enter_context(LocalCluster.create(root / name, nodes=1).up()).endpoints for name in "ab"}
-        assert command(urls["a"], "fleet", "create", *(f"{name}={urls[name][0]}" for name in urls)).exit_code == 0
-        yield urls["a"]
 
 
 @pytest.fixture(params=["cluster", slow("fleet")])
