@@ -125,6 +125,7 @@ class OpenUpdate(Accountable, kw_only=True):
     """Opens an update of a space: unless it is confirmed in time, the cluster rolls the space back.
 
     label: Name of the update and of the snapshot that is taken first.
+    owner: Token of the space's lock, which must be current. The lock's next acquisition aborts the update.
     """
 
     space: SpaceName
@@ -132,6 +133,7 @@ class OpenUpdate(Accountable, kw_only=True):
     deadline_s: DeadlineS
     epoch: Natural | None = None
     holder: UpdateHolder | UnsetType = UNSET
+    owner: Positive | UnsetType = UNSET
 
 
 @operation("POST", "/v1/updates", Role.WRITE, Update, "not_found", "update_in_progress", status=201, reach="named")
@@ -140,6 +142,8 @@ class OpenUpdates(Accountable, kw_only=True):
 
     label: Name of the update and of the snapshots that are taken first.
     keys: Also roll back keys with this prefix. If set, the update may start without any spaces.
+    owners: Tokens of the locks of its spaces, by name. They must be current. The next acquisition of one of them
+        aborts the update.
     """
 
     spaces: Annotated[list[SpaceName], Meta(min_length=1, max_length=1_024)] | None = None
@@ -148,6 +152,7 @@ class OpenUpdates(Accountable, kw_only=True):
     deadline_s: DeadlineS
     holder: UpdateHolder | UnsetType = UNSET
     keys: Annotated[str, Meta(min_length=1, max_length=511), Names.KEYS] | UnsetType = UNSET
+    owners: dict[SpaceName, Positive] | UnsetType = UNSET
 
 
 @operation("GET", "/v1/updates", Role.READ, list[Update], reach="filtered")

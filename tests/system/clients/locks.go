@@ -116,6 +116,16 @@ func run(ctx context.Context, r request) (result any, err error) {
 	case "lockedHandle":
 		var loaded state
 		return true, b.handle.Change(ctx, &loaded, func() error { loaded.Count++; return nil })
+	case "stayInGuard":
+		changed := make(chan error)
+		go func() {
+			changed <- b.handle.Guard(ctx, "step", time.Minute, func() error {
+				var loaded state
+				changed <- b.handle.Change(ctx, &loaded, func() error { loaded.Count++; return nil })
+				select {}
+			})
+		}()
+		err = <-changed
 	case "create":
 		_, err = client.Room(ctx, r.Name)
 	case "put":

@@ -36,6 +36,10 @@ const calls = {
   failInBlock: ({ name }) => client.lock(name, () => { throw new RangeError(); }).catch((error) => error instanceof RangeError),
   unlocked: async ({ name }) => (await Array.fromAsync(client.states(name, { unlocked: true }))).map((row) => row.space),
   lockedHandle: ({ name }) => blocks.get(name).handle.change(count, { count: 0 }).then(() => true),
+  stayInGuard: ({ name }) => new Promise((resolve, reject) => {
+    const { handle } = blocks.get(name);
+    handle.guard('step', 60, () => handle.change(count).then(() => new Promise(() => resolve(true)))).catch(reject);
+  }),
   create: ({ name }) => client.room(name).then(() => true),
   put: ({ name }) => client.put(name, { count: 0 }),
   expire: ({ name }) => client.expire(name, null),

@@ -10,6 +10,7 @@ from contextlib import ExitStack, closing
 
 import pytest
 
+import lastgood.sync
 from tests.system.client_programs import DRIVERS, GO, JAVASCRIPT, build
 from tests.system.contract_client import get_json, send
 from tests.system.proxies import Meddler
@@ -125,6 +126,16 @@ def test_waiter_takes_over_after_a_release(worker, start, url, proxy, name):
     assert holder("lockedHandle", name) == holder("delete", name, within=name) == "lost"
     assert holder("write", name, kind="change") is worker("release", name) is worker("failInBlock", name) is True
     assert worker("unlocked", name) == [name]
+
+
+def test_guard_of_a_former_holder_is_rolled_back_at_the_handover(worker, url, name):
+    with lastgood.sync.connect(url) as store:
+        store.put(name, {"count": 0})
+        assert worker("lock", name) is worker("stayInGuard", name) is True
+        assert store.get(name) == {"count": 1}
+        store.unlock(name)
+        with store.lock(name):
+            assert store.get(name) == {"count": 0}
 
 
 def test_nodes_refuse_every_write_of_a_holder_that_has_not_noticed_its_loss(worker, url, proxy, name):

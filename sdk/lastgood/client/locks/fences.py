@@ -5,7 +5,7 @@ process are ordinary writers, because a lock does not exclude those.
 """
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Final
@@ -75,3 +75,13 @@ def lock_token(store: Updater, name: str, held: HeldLock | None = None) -> int |
     """Returns the `owner` for a change of a space, from `held` or from the caller's block. Raises LockLost."""
     held = held or find_enclosing_lock(store, name)
     return UNSET if held is None else held.token_for_write()
+
+
+def lock_tokens(store: Updater, names: Collection[str] | None, prefix: str | None) -> dict[str, int]:
+    """Returns the tokens of the caller's blocks for `names`, or else for the names with `prefix`. Raises LockLost."""
+    tokens = {}
+    for name in {held.name for held in _enclosing_locks.get()}:
+        is_selected = name in names if names else prefix is not None and name.startswith(prefix)
+        if is_selected and (token := lock_token(store, name)):
+            tokens[name] = token
+    return tokens
