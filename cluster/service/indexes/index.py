@@ -90,7 +90,7 @@ class Index:
             return 1.0
         return min(0.99, round(self.table.row_count / max(1, self._versions.count(self.prefix)), 2))
 
-    def missing_fields(self, paths: Container[Path]) -> list[str]:
+    def missing_fields(self, paths: Container[Path | None]) -> list[str]:
         """Returns those of the paths that are indexed, but that no state has."""
         return [path.text for path, column in self.columns.items() if path in paths and self.table.lacks_field(column)]
 
