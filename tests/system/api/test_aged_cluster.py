@@ -48,7 +48,7 @@ class Case:
     """A request, and the number of idle spaces whose pending operations it may replay.
 
     `{room}` and `{other}` are idle rooms, and `{group}` is the prefix of ten such rooms. `{then}` is a time shortly
-    after LABEL, and `{id}` is the ID in the last response to `setup`.
+    after LABEL, and `{id}` and `{lease}` are from the last response to `setup`.
     """
 
     line: str  # the method, and the target without `/v1`
@@ -65,6 +65,7 @@ class Case:
 
     def request(self, values: dict[str, object]) -> tuple[str, str, bytes | None]:
         def fill(text: str) -> str:
+            text = text.replace('"{lease}"', "{lease}")  # a number
             for name, value in values.items():
                 text = text.replace(f"{{{name}}}", str(value))
             return text
@@ -81,6 +82,7 @@ GROUP_PARTS: Final = [{"space": f"{{group}}{number}", "size": 0} for number in r
 UPDATE: Final = {"label": "deploy", "deadline_s": 3_600}
 HELD_UPDATE: Final = UPDATE | {"holder": {"id": "h", "lost_s": 3_600}}
 GUARD_ROOM: Final = (Case(f"POST {ROOM}/updates", HELD_UPDATE, status=201),)
+ACQUIRE_LOCK: Final = Case("POST locks/{room}", {"holder": {"id": "h", "lost_s": 600}})
 DAMAGE: Final = (Case("PUT spaces/room-0000/state", {"room": "room-0000", "gold": -1}),)
 SET_KEY: Final = (Case("PUT kv/{room}/a", b"1"),)
 KEY_STEP: Final = {"verb": "set", "key": "{room}/a", "value": b64(b"1")}
@@ -132,6 +134,12 @@ SLOW_CASES: Final = {
         Case("GET deleted?limit=1000"),
         Case("POST spaces/room-match-0-0/restore"),
         Case(f"POST {ROOM}/owner", replays=1),
+        Case(f"PUT {ROOM}/ttl", {"ttl": "1d"}, replays=1, status=204),
+        ACQUIRE_LOCK,
+        Case("GET locks/{room}", setup=(ACQUIRE_LOCK,)),
+        Case("GET locks?limit=1000"),
+        Case("POST locks/{room}/hold", {"lease": "{lease}", "holder": "h"}, setup=(ACQUIRE_LOCK,)),
+        Case("DELETE locks/{room}", status=204, setup=(ACQUIRE_LOCK,)),
         Case("GET watch?space={room}&index=1&wait=1ms"),
         Case(f"GET {ROOM}/data"),
         Case(f"PUT {ROOM}/data?offset=0", b"ab", replays=1),
@@ -276,6 +284,7 @@ def test_request_yields_and_replays_only_the_spaces_that_it_needs(running, label
         body = ask(running, step, values).body
         described = body[0] if isinstance(body, list) else body
         values["id"] = described.get("id", described.get("uid")) if isinstance(described, dict) else ""
+        values["lease"] = described.get("lease") if isinstance(described, dict) else ""
 
     signal_and_read_counts(running, signal.SIGUSR1)
     try:

@@ -60,8 +60,8 @@ GROUP_NUMBERS: Final = itertools.count(100)
 class Case:
     """A request and its expected status.
 
-    `{room}` stands for the client's room, and `{id}`, `{uid}` and `{index}` for fields of the last response to `setup`.
-    A room has three versions, and the snapshot `@good` of the first.
+    `{room}` stands for the client's room, and `{id}`, `{uid}`, `{index}` and `{lease}` for fields of the last response
+    to `setup`. A room has three versions, and the snapshot `@good` of the first.
     """
 
     line: str  # the method, and the target without `/v1`
@@ -80,12 +80,13 @@ class Case:
             return re.sub(r"{(\w+)}", lambda match: str(values[match[1]]), text)
 
         method, target = fill(self.line).split()
-        body = self.body if isinstance(self.body, bytes) else json.loads(fill(json.dumps(self.body)))
+        body_text = "" if isinstance(self.body, bytes) else json.dumps(self.body).replace('"{lease}"', "{lease}")
+        body = self.body if isinstance(self.body, bytes) else json.loads(fill(body_text))
         return Request(method, target if target.startswith("/") else f"/v1/{target}", body, self.headers)
 
     @property
     def operation(self) -> Operation:
-        request = self.request("room", {"id": 1, "uid": 1, "index": 1})
+        request = self.request("room", {"id": 1, "uid": 1, "index": 1, "lease": 1})
         return ROUTER.route(request.method, request.target.partition("?")[0]).operation
 
     @property
@@ -99,6 +100,7 @@ CREATE_SECOND_ROOM: Final = (Case("PUT spaces/{room}-new", status=201),)
 SINCE: Final = "since=2020-01-01T00:00:00Z"
 UPDATE: Final = {"label": "deploy", "deadline_s": 3_600}
 OPEN_UPDATE: Final = (Case("POST spaces/{room}/updates", UPDATE | {"holder": {"id": "h", "lost_s": 3_600}}, 201),)
+ACQUIRE_LOCK: Final = Case("POST locks/{room}", {"holder": {"id": "{room}", "lost_s": 600}}, varying="token lease")
 SET_KEY: Final = (Case("PUT kv/{room}/a", b"1"),)
 ROUTE_STEPS: Final = [
     {"verb": "set", "key": "route/{room}/current", "value": b64(b"v1")},
@@ -141,6 +143,12 @@ SLOW_CASES: Final = {
         Case("GET deleted?prefix={room}", setup=(Case("DELETE spaces/{room}", status=204),)),
         Case("POST spaces/{room}/restore", setup=(Case("DELETE spaces/{room}", status=204),)),
         Case("POST spaces/{room}/owner", varying="owner"),
+        Case("PUT spaces/{room}/ttl", {"ttl": "1h"}, 204),
+        ACQUIRE_LOCK,
+        Case("GET locks/{room}", setup=(ACQUIRE_LOCK,)),
+        Case("GET locks?prefix={room}", setup=(ACQUIRE_LOCK,)),
+        Case("POST locks/{room}/hold", {"lease": "{lease}", "holder": "{room}", "broken": 0}, setup=(ACQUIRE_LOCK,)),
+        Case("DELETE locks/{room}", status=204, setup=(ACQUIRE_LOCK,)),
         Case("GET watch?space={room}&index=1&wait=1ms"),
         Case("PUT spaces/{room}/data?offset=0", b"ab"),
         Case("POST tx", {"tx_id": "{random_id}", "parts": JOINT_PARTS}, setup=CREATE_SECOND_ROOM),
