@@ -70,7 +70,11 @@ GUARDS = {
 @pytest.mark.parametrize("kind", GUARDS)
 @pytest.mark.parametrize("handover", ["lock", "take_over"])
 def test_guard_of_a_former_holder_is_rolled_back_before_its_successor_starts(former, urls, name, kind, handover):
-    if former._wrapped._fleet and (kind == "prefix" or (kind, handover) == ("names", "take_over")):
+    if former._wrapped._fleet and kind == "prefix":
+        with former.lock(name) as lock, pytest.raises(ValueError, match="name its spaces instead"):
+            enter(GUARDS[kind](former, lock.space()))
+        return
+    if former._wrapped._fleet and (kind, handover) == ("names", "take_over"):
         pytest.skip("a handover does not end this guard of a fleet")
 
     with (

@@ -70,6 +70,22 @@ async def test_first_calls_of_a_client_share_the_request_that_detects_a_fleet(ur
         assert probe.call_count == 1
 
 
+async def test_late_call_does_not_inherit_the_timeout_of_the_request_that_detects_a_fleet(urls):
+    async with lastgood.connect(urls) as store:
+        probes = [asyncio.Future(), asyncio.Future()]
+        store.stream.call_unless_fleet = Mock(side_effect=probes)
+        early = asyncio.create_task(store.fleet())
+        await asyncio.sleep(0.3)
+        late = asyncio.create_task(store.fleet())
+        await asyncio.sleep(0)
+        probes[0].set_exception(TimeoutError())
+        with pytest.raises(TimeoutError):
+            await early
+        await asyncio.sleep(0.01)
+        assert not late.done()
+        late.cancel()
+
+
 WRITES = {
     "put": lambda store, name, handle: store.put(name, {"count": -1}),
     "delete": lambda store, name, handle: store.delete(name),
