@@ -2,6 +2,7 @@
 
 import json
 import re
+import shlex
 import shutil
 import subprocess
 import threading
@@ -409,6 +410,8 @@ def send_chain(site, final_ttl, *, changes_content=True):
     site.user.run("send", f"{site.session}@base", "base")
     if changes_content:
         site.store.put(site.session, {"final": True}, ttl=final_ttl)
+    else:
+        site.store.expire(site.session, final_ttl)
     site.user.run("send", site.session, "increment", "--from", "@base")
     folder = site.user.folder
     (folder / "chain").write_bytes((folder / "base").read_bytes() + (folder / "increment").read_bytes())
@@ -457,7 +460,7 @@ def test_repeated_increment_does_not_bring_back_a_removed_deadline(site, changes
     send_chain(site, 2 * HOUR, changes_content=changes_content)
     site.user.run("receive", "chain")
     site.store.expire(site.session, None)
-    assert "--replace" in site.user.run("receive", "increment")
+    assert "--replace" in site.user.run("receive", "increment", code=int(not changes_content))
     assert site.hours_left() == {"session": None}
 
 
@@ -498,3 +501,60 @@ def test_replacement_prints_the_command_that_undoes_its_deadline(site, hours, ch
     (command,) = re.findall(r"lastgood (expire \S+ \w+)", site.restore("--replace"))
     site.user.run(*command.split())
     assert site.hours_left() == {"profile": None, "session": hours}
+
+
+@slow
+@only("stream")
+@pytest.mark.parametrize(("base_ttl", "later_hours"), [(None, None), (2 * HOUR, 720)])
+def test_increment_without_changes_sets_its_deadline_only_once(site, base_ttl, later_hours):
+    site.store.expire(site.session, base_ttl)
+    send_chain(site, HOUR, changes_content=False)
+    site.user.run("receive", "chain")
+    assert site.hours_left() == {"session": 1}
+    site.user.run("receive", "increment")
+    site.store.expire(site.session, later_hours and later_hours * HOUR)
+    for file in ("increment", "chain"):
+        assert "add --replace" in site.user.run("receive", file, code=1)
+        assert site.hours_left() == {"session": later_hours}
+    site.user.run("receive", "increment", "--replace")
+    assert site.hours_left() == {"session": 1}
+
+
+@slow
+@only("stream")
+@pytest.mark.parametrize("has_existed", [False, True])
+def test_permanent_base_does_not_silently_outlive_an_expired_increment(site, monkeypatch, has_existed):
+    site.store.expire(site.session, None)
+    send_chain(site, HOUR)
+    if has_existed:
+        site.user.run("receive", "base")
+    advance_clock(monkeypatch, 3 * HOUR)
+    output = site.user.run("receive", "chain")
+    if has_existed:
+        assert site.hours_left() == {"session": None}
+        assert "remains, without a deadline" in output
+        (command,) = re.findall(r"lastgood (expire \S+ \w+)", output)
+        site.user.run(*command.split())
+    until(lambda: site.hours_left() == {}, "the base has outlived its chain")
+
+
+@slow
+@only("export")
+@pytest.mark.parametrize("options", [[], ["--ttl", "5h"]])
+def test_import_prints_the_command_that_restores_a_removed_deadline(site, options):
+    site.copy()
+    site.store.expire(site.profile, HOUR)
+    (command,) = re.findall(rf"lastgood (expire {site.profile} \w+)", site.restore("--replace", *options))
+    site.user.run(*command.split())
+    assert site.hours_left()["profile"] == 1
+
+
+@slow
+@only("stream")
+def test_command_that_restores_a_deadline_names_the_destination_cluster(site):
+    endpoints = ",".join(site.user.endpoints)
+    output = site.user.run("send", site.profile, "--to", endpoints, "--to-space", site.session, "--replace")
+    (command,) = re.findall(r"lastgood (expire .*)", output)
+    assert shlex.split(command)[3:] == ["--endpoints", endpoints]
+    site.user.run(*shlex.split(command))
+    assert site.hours_left()["session"] == 2
