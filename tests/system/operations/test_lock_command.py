@@ -66,6 +66,8 @@ def test_holder_is_shown_and_can_be_broken(running, name):
     [
         (["sh", "-c", "sleep 600 & exit 7", "--json", "--json"], 7),
         (["sh", "-c", "kill -KILL $$"], 137),
+        (["setsid", "sh", "-c", "(sleep 600 &); exit 9"], 9),
+        ([sys.executable, "-c", "import os; os.setsid()"], 0),
         (["./no-such-program"], 127),
         (["/"], 126),
     ],
@@ -89,7 +91,7 @@ def test_process_group_ends_when_lastgood_is_killed(running, name):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("wrapper", [["timeout", "30"], ["sh", "-c", 'timeout 30 "$@"; true', "sh"]])
+@pytest.mark.parametrize("wrapper", [["setsid"], ["timeout", "30"], ["sh", "-c", 'timeout 30 "$@"; true', "sh"]])
 @pytest.mark.parametrize("is_killed", [False, True])
 def test_command_that_starts_its_own_process_group_ends(running, name, wrapper, is_killed):
     with holder(running, name, "(sleep 30 &); echo $LASTGOOD_LOCK_TOKEN; sleep 30", wrapper) as process:
@@ -101,9 +103,9 @@ def test_command_that_starts_its_own_process_group_ends(running, name, wrapper, 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("signal_name", ["TERM", "INT"])
-def test_signal_reaches_the_command(running, name, signal_name):
-    with holder(running, name, f"trap 'exit 9' {signal_name}; {WITH_GRANDCHILD}") as process:
+@pytest.mark.parametrize(("signal_name", "wrapper"), [("TERM", []), ("INT", []), ("TERM", ["setsid"])])
+def test_signal_reaches_the_command(running, name, signal_name, wrapper):
+    with holder(running, name, f"trap 'exit 9' {signal_name}; {WITH_GRANDCHILD}", wrapper) as process:
         process.send_signal(signal.Signals[f"SIG{signal_name}"])
     assert (process.returncode, locks(running, name)) == (9, [])
 

@@ -1,7 +1,8 @@
 """Runs a command in a process group that cannot outlive this process, or the call that has started it.
 
-The command leads the group, so a program that starts its own group, such as `timeout`, stays in it. A *watchdog* joins
-the group, and kills it when its pipe from this process closes. It also keeps the group's ID from being reused.
+A *watchdog* leads the group, because a leader cannot start a session: `setsid` would fork and return at once. When its
+pipe from this process closes, the watchdog kills the group, and any group that the command has started for itself.
+Neither process is reaped before the last signal is sent, so that the IDs of these groups cannot be reused.
 
 The group gets the terminal only once it tries to use it, so that a pager in the same pipeline keeps working. Ctrl-Z has
 no effect, because a suspended process could neither keep a lock nor kill the group.
@@ -43,20 +44,21 @@ async def run_in_process_group(command: Sequence[str], environment: Mapping[str,
     has_changed = asyncio.Event()
     with ExitStack() as cleanup:
         watchdog = cleanup.enter_context(_Watchdog())
-        cleanup.enter_context(_handling_signals(watchdog.pid, has_changed))
+        group_ids = [watchdog.pid]
+        cleanup.enter_context(_handling_signals(group_ids, has_changed))
         try:
             child = subprocess.Popen(
-                command, env=environment, process_group=0, close_fds=False, preexec_fn=watchdog.join_callers_group
+                command, env=environment, process_group=watchdog.pid, close_fds=False, preexec_fn=watchdog.watch_caller
             )
         except OSError as error:
             raise CannotStart(command[0], error) from None
-        group_id = child.pid
-        cleanup.callback(_pass_terminal, group_id, os.getpgrp())
+        group_ids.append(child.pid)  # this group exists only if the command starts it, as `timeout` does
+        cleanup.callback(_pass_terminal, group_ids, os.getpgrp())
         cleanup.callback(child.wait)
-        cleanup.callback(child.kill)  # it may have left the group
-        cleanup.callback(os.killpg, group_id, signal.SIGKILL)  # the watchdog may have been killed
+        cleanup.callback(child.kill)  # it may be in neither group
+        cleanup.callback(_signal_groups, group_ids, signal.SIGKILL)  # the watchdog may have been killed
         cleanup.callback(watchdog.kill_group)
-        child.returncode = await _wait_for_exit(child.pid, group_id, has_changed)
+        await _wait_for_exit(child.pid, group_ids, has_changed)
     return child.returncode if child.returncode >= 0 else 128 - child.returncode
 
 
@@ -75,9 +77,9 @@ class _Watchdog(subprocess.Popen[bytes]):
         if not self.stdout.read(1):
             raise OSError("the process that supervises the command did not start")
 
-    def join_callers_group(self) -> None:
+    def watch_caller(self) -> None:
         """Is called between fork and exec, so that the command never runs unsupervised."""
-        self.stdin.write(b"%d" % os.getpgrp())
+        self.stdin.write(b"%d" % os.getpid())
         self._read_acknowledgement()
 
     def kill_group(self) -> None:
@@ -87,15 +89,20 @@ class _Watchdog(subprocess.Popen[bytes]):
         self.stdout.read()
 
 
+def _signal_groups(group_ids: Sequence[int], signal_number: int) -> None:
+    for group_id in group_ids:
+        with suppress(ProcessLookupError, PermissionError):
+            os.killpg(group_id, signal_number)
+
+
 @contextmanager
-def _handling_signals(watchdog_pid: int, has_changed: asyncio.Event) -> Iterator[None]:
+def _handling_signals(group_ids: Sequence[int], has_changed: asyncio.Event) -> Iterator[None]:
     """A signal that this process ignores, as under `nohup`, stays ignored, also in the command."""
     loop = asyncio.get_running_loop()
 
     def forward(signal_number: int) -> None:
-        group_id = os.getpgid(watchdog_pid)
-        os.killpg(group_id, signal_number)
-        os.killpg(group_id, signal.SIGCONT)
+        _signal_groups(group_ids, signal_number)
+        _signal_groups(group_ids, signal.SIGCONT)
 
     handled = [number for number in FORWARDED_SIGNALS if signal.getsignal(number) is not signal.SIG_IGN]
     for signal_number in handled:
@@ -111,28 +118,30 @@ def _handling_signals(watchdog_pid: int, has_changed: asyncio.Event) -> Iterator
             loop.remove_signal_handler(signal_number)
 
 
-async def _wait_for_exit(pid: int, group_id: int, has_changed: asyncio.Event) -> int:
-    needs_terminal = False
+async def _wait_for_exit(pid: int, group_ids: Sequence[int], has_changed: asyncio.Event) -> None:
+    """Does not reap the process."""
     while True:
         has_changed.clear()
-        changed_pid, status = os.waitpid(pid, os.WNOHANG | os.WUNTRACED)
-        if changed_pid and not os.WIFSTOPPED(status):
-            return os.waitstatus_to_exitcode(status)
-        stop_signal = os.WSTOPSIG(status) if changed_pid else None
-        needs_terminal = needs_terminal or stop_signal in TERMINAL_SIGNALS
-        if stop_signal == signal.SIGTSTP or (needs_terminal and _pass_terminal(os.getpgrp(), group_id)):
+        change = os.waitid(os.P_PID, pid, os.WEXITED | os.WSTOPPED | os.WNOHANG | os.WNOWAIT)
+        if change and change.si_code in (os.CLD_EXITED, os.CLD_KILLED, os.CLD_DUMPED):
+            return
+        stop_signal = change.si_status if change else None
+        needs_terminal = stop_signal in TERMINAL_SIGNALS
+        if stop_signal == signal.SIGTSTP or (
+            needs_terminal and _pass_terminal([os.getpgrp(), *group_ids], os.getpgid(pid))
+        ):
             needs_terminal = False
-            os.killpg(group_id, signal.SIGCONT)
+            _signal_groups(group_ids, signal.SIGCONT)
         with suppress(TimeoutError):  # no signal reports that the shell has moved a running job to the foreground
             await asyncio.wait_for(has_changed.wait(), FOREGROUND_CHECK_S if needs_terminal else None)
 
 
-def _pass_terminal(from_group_id: int, to_group_id: int) -> bool:
-    """Changes the foreground group of the terminal, and returns True, if there is one and the first group has it."""
+def _pass_terminal(from_group_ids: Sequence[int], to_group_id: int) -> bool:
+    """Changes the foreground group of the terminal, and returns True, if one of `from_group_ids` has it."""
     previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTTOU])
     try:
         with suppress(OSError), open("/dev/tty", "rb", buffering=0) as terminal:
-            if os.tcgetpgrp(terminal.fileno()) == from_group_id:
+            if os.tcgetpgrp(terminal.fileno()) in from_group_ids:
                 os.tcsetpgrp(terminal.fileno(), to_group_id)
                 return True
         return False
