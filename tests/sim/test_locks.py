@@ -14,29 +14,14 @@ from lastgood_server.chaos.sim.cluster.trades import decode_in_process
 from lastgood_server.chaos.sim.cluster.watch import Watch
 from lastgood_server.chaos.sim.cluster.world import World
 from lastgood_server.cluster.service.writing.holders import FAILOVER_S
+from tests.sim.started_cluster import StartedCluster
 
 LOST_S = 1.0
 DELAY_S_MAX = 0.5
 SCENARIO = Scenario(clock_drift=0, sync_s=(0.001,), heartbeat_ms=100, timer_s=0.01, **KEEPS_LOG)
 
 
-class Cluster:
-    def __init__(self, world: World) -> None:
-        self.world = world
-        world.start()
-        self.until(lambda: world.leader is not None and world.leader.machine.registry.level >= 14)
-        world.run(0.5)
-
-    @property
-    def followers(self) -> list[SimNode]:
-        return [node for node in self.world.nodes.values() if node is not self.world.leader]
-
-    def until(self, is_done) -> None:
-        stop_s = self.world.time_s + 60
-        while not is_done():
-            assert self.world.time_s < stop_s and not self.world.violations, self.world.violations
-            self.world.run(0.02)
-
+class Cluster(StartedCluster):
     def ask(self, operation: str, node: SimNode | None = None, **arguments):
         assert not self.world.violations
         self.until(lambda: self.world.leader)

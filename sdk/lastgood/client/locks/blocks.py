@@ -72,14 +72,14 @@ class Lock:
 
     async def space(self, *, create: bool = False) -> Space:
         """Returns a handle to the space of this name. In any task or thread, it writes only while the lock is held."""
-        held = self._acquired
+        held_lock = self._acquired
 
         async def open_fenced() -> Space:
-            enter_block(held)
+            enter_block(held_lock)
             return await self._store.space(self.name, create=create)
 
         handle = await asyncio.create_task(open_fenced())  # a task has its own context
-        handle._held_lock = held
+        handle._held_lock = held_lock
         return handle
 
     def _begin(self, caller: object) -> None:
@@ -115,39 +115,39 @@ class Lock:
                 await asyncio.sleep(RETRY_DELAY_S)
         return not token
 
-    async def _release(self, held: HeldLock) -> None:
+    async def _release(self, held_lock: HeldLock) -> None:
         """Waits for the release for a limited time, after which it continues in the background."""
-        release = self._store._lock_keeper.release(held)
-        if held.lost_reason is None:
+        release = self._store._lock_keeper.release(held_lock)
+        if held_lock.lost_reason is None:
             await asyncio.wait([release], timeout=self._store.timing.unreachable_s)
             if release.done() and not release.cancelled() and release.exception() is None and not release.result():
-                held.mark_lost(ENDED_REASON)
+                held_lock.mark_lost(ENDED_REASON)
 
     def _end(self, caller: object, error: BaseException | None) -> HeldLock:
-        held = self._acquired
+        held_lock = self._acquired
         # A generator that yields within the block, or a task that leaves the lock to another, passes the block on to
         # tasks that have nothing to do with it.
-        held.has_tasks = not isinstance(error, GeneratorExit) and held.entered_by is caller
-        held.interrupt = held.entered_by = None
-        leave_block(held)
+        held_lock.has_tasks = not isinstance(error, GeneratorExit) and held_lock.entered_by is caller
+        held_lock.interrupt = held_lock.entered_by = None
+        leave_block(held_lock)
         self._is_entered = False
-        return held
+        return held_lock
 
     async def __aenter__(self) -> Lock:
         self._begin(asyncio.current_task())
         try:
             await self._acquire()
-            held = self._acquired
-            if held.lost_reason is not None:
-                await self._release(held)
-                raise held.lost_error()
+            held_lock = self._acquired
+            if held_lock.lost_reason is not None:
+                await self._release(held_lock)
+                raise held_lock.lost_error()
         except BaseException:
             self._is_entered = False
             raise
         cancel_scope = self._cancel_scope = await asyncio.timeout(None).__aenter__()
-        held.interrupt = lambda: cancel_scope.reschedule(0)
-        held.entered_by = asyncio.current_task()
-        enter_block(held)
+        held_lock.interrupt = lambda: cancel_scope.reschedule(0)
+        held_lock.entered_by = asyncio.current_task()
+        enter_block(held_lock)
         return self
 
     async def __aexit__(
@@ -156,27 +156,27 @@ class Lock:
         if (cancel_scope := self._cancel_scope) is None:
             raise RuntimeError("enter the lock first")
         if isinstance(error, GeneratorExit):  # nothing can be awaited, and the event loop may have ended
-            held = self._end(None, error)
+            held_lock = self._end(None, error)
             with suppress(RuntimeError):
                 cancel_scope.reschedule(None)
             with suppress(RuntimeError):
                 asyncio.get_running_loop()
-                self._store._lock_keeper.release(held)
+                self._store._lock_keeper.release(held_lock)
             return
-        held = self._end(asyncio.current_task(), error)
+        held_lock = self._end(asyncio.current_task(), error)
         try:
             await cancel_scope.__aexit__(kind, error, trace)
         except TimeoutError:  # only the loss has cancelled the block
             error = None
         if os.getpid() == self._pid:  # a forked child must not release its parent's lock
-            await self._release(held)
-            _raise_if_lost(held, error)
+            await self._release(held_lock)
+            _raise_if_lost(held_lock, error)
 
 
-def _raise_if_lost(held: HeldLock, error: BaseException | None) -> None:
+def _raise_if_lost(held_lock: HeldLock, error: BaseException | None) -> None:
     """Replaces the outcome of a block, unless the program is being stopped."""
-    if held.lost_reason is not None and isinstance(error, Exception | None) and not isinstance(error, LockLost):
-        raise held.lost_error() from error
+    if held_lock.lost_reason is not None and isinstance(error, Exception | None) and not isinstance(error, LockLost):
+        raise held_lock.lost_error() from error
 
 
 class SyncLock(Blocking):
@@ -219,13 +219,13 @@ class SyncLock(Blocking):
     ) -> None:
         lock = self._wrapped
         try:
-            held = lock._end(threading.current_thread(), error)
+            held_lock = lock._end(threading.current_thread(), error)
             with suppress(RuntimeError):  # the client is closed, or belongs to the parent of this process
-                self._worker.run(lambda: lock._release(held))
+                self._worker.run(lambda: lock._release(held_lock))
         except BaseException:  # the call was interrupted, possibly before the release had started
             self._release_in_background()
             raise
-        _raise_if_lost(held, error)
+        _raise_if_lost(held_lock, error)
 
     def _release_in_background(self) -> None:
         lock = self._wrapped

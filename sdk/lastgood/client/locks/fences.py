@@ -54,33 +54,37 @@ class HeldLock:
 _enclosing_locks: Final[ContextVar[tuple[HeldLock, ...]]] = ContextVar("lastgood_enclosing_locks", default=())
 
 
-def enter_block(held: HeldLock) -> None:
+def enter_block(held_lock: HeldLock) -> None:
     """Fences the writes of the calling task or thread, and of those that inherit its context."""
-    _enclosing_locks.set((held, *_enclosing_locks.get()))
+    _enclosing_locks.set((held_lock, *_enclosing_locks.get()))
 
 
-def leave_block(held: HeldLock) -> None:
-    _enclosing_locks.set(tuple(outer for outer in _enclosing_locks.get() if outer is not held))
+def leave_block(held_lock: HeldLock) -> None:
+    _enclosing_locks.set(tuple(outer for outer in _enclosing_locks.get() if outer is not held_lock))
 
 
 def find_enclosing_lock(store: Updater, name: str) -> HeldLock | None:
     """Returns the innermost lock of this name and client. The clients of a fleet's clusters count as one."""
-    for held in _enclosing_locks.get():
-        if held.name == name and held.has_tasks and (held.store._fleet or held.store) is (store._fleet or store):
-            return held
+    for held_lock in _enclosing_locks.get():
+        if (
+            held_lock.name == name
+            and held_lock.has_tasks
+            and (held_lock.store._fleet or held_lock.store) is (store._fleet or store)
+        ):
+            return held_lock
     return None
 
 
-def lock_token(store: Updater, name: str, held: HeldLock | None = None) -> int | UnsetType:
-    """Returns the `owner` for a change of a space, from `held` or from the caller's block. Raises LockLost."""
-    held = held or find_enclosing_lock(store, name)
-    return UNSET if held is None else held.token_for_write()
+def lock_token(store: Updater, name: str, held_lock: HeldLock | None = None) -> int | UnsetType:
+    """Returns the `owner` for a change of a space, from `held_lock` or from the caller's block. Raises LockLost."""
+    held_lock = held_lock or find_enclosing_lock(store, name)
+    return UNSET if held_lock is None else held_lock.token_for_write()
 
 
 def lock_tokens(store: Updater, names: Collection[str] | None, prefix: str | None) -> dict[str, int]:
     """Returns the tokens of the caller's blocks for `names`, or else for the names with `prefix`. Raises LockLost."""
     tokens = {}
-    for name in {held.name for held in _enclosing_locks.get()}:
+    for name in {held_lock.name for held_lock in _enclosing_locks.get()}:
         is_selected = name in names if names else prefix is not None and name.startswith(prefix)
         if is_selected and (token := lock_token(store, name)):
             tokens[name] = token

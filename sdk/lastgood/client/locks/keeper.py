@@ -68,11 +68,11 @@ class LockKeeper:
         self._is_closed = True
         cancelled_locks = []
         for lease in list(self._leases.values()):
-            for held in lease.locks.values():
-                if held.entered_by is asyncio.current_task():
-                    held.interrupt = None  # it would interrupt the closing
-                elif held.interrupt is not None:
-                    cancelled_locks.append(held)
+            for held_lock in lease.locks.values():
+                if held_lock.entered_by is asyncio.current_task():
+                    held_lock.interrupt = None  # it would interrupt the closing
+                elif held_lock.interrupt is not None:
+                    cancelled_locks.append(held_lock)
             self._lose(lease, "its client was closed")
         if cancelled_locks:
             self._store.background.start(_wait_until_released(cancelled_locks))
@@ -92,10 +92,10 @@ class LockKeeper:
 
     async def _release_abandoned(self, acquisition: asyncio.Task[HeldLock], name: str, holder_s: float) -> None:
         try:
-            held = await acquisition
+            held_lock = await acquisition
         except UnknownOutcome:
-            held = await retry_until_known(lambda: self._acquire(name, holder_s), math.inf)
-        await self.release(held)
+            held_lock = await retry_until_known(lambda: self._acquire(name, holder_s), math.inf)
+        await self.release(held_lock)
 
     async def _acquire(self, name: str, holder_s: float) -> HeldLock:
         self._busy_names[name] += 1
@@ -115,9 +115,9 @@ class LockKeeper:
                     raise ClientClosed("the client was closed")
                 lease = self._leases.get(acquired.lease) or self._start_lease(acquired.lease, name, holder_s, sent_s)
                 lease.needs_list |= break_count != self._break_count  # this lock may be among the broken ones
-                held = lease.locks[acquired.token] = HeldLock(self._store, name, acquired.token, lease.id)
+                held_lock = lease.locks[acquired.token] = HeldLock(self._store, name, acquired.token, lease.id)
                 lease.confirmed_s = max(lease.confirmed_s, sent_s)
-                return held
+                return held_lock
         finally:
             self._mark_idle([name])
 
@@ -152,14 +152,14 @@ class LockKeeper:
 
     # ------------------------------------------------------------ releasing
 
-    def release(self, held: HeldLock) -> asyncio.Task[bool]:
+    def release(self, held_lock: HeldLock) -> asyncio.Task[bool]:
         """Releases a lock once, even a lost one, which the cluster may still have. False means that it was lost."""
-        if held.release is None:
-            lease = self._leases.get(held.lease)
-            if lease is not None and lease.locks.pop(held.token, None) is not None and not lease.locks:
+        if held_lock.release is None:
+            lease = self._leases.get(held_lock.lease)
+            if lease is not None and lease.locks.pop(held_lock.token, None) is not None and not lease.locks:
                 self._stop_lease(lease)
-            held.release = self._start_release(held.name, held.token)
-        return held.release
+            held_lock.release = self._start_release(held_lock.name, held_lock.token)
+        return held_lock.release
 
     def _start_release(self, name: str, token: int) -> asyncio.Task[bool]:
         self._busy_names[name] += 1
@@ -197,8 +197,8 @@ class LockKeeper:
 
     def _lose(self, lease: _Lease, reason: str) -> None:
         self._stop_lease(lease)
-        for held in lease.locks.values():
-            held.mark_lost(reason)
+        for held_lock in lease.locks.values():
+            held_lock.mark_lost(reason)
 
     async def _give_up_if_cut_off(self, lease: _Lease) -> None:
         give_up_s = _give_up_s(lease.holder_s)
@@ -209,7 +209,7 @@ class LockKeeper:
             if _now() - checked_s > PAUSE_S and not has_had_grace:
                 grace_until_s = _now() + GRACE_AFTER_PAUSE_S
         # A later lock may revive the lease. These must then not count as unknown while their blocks are still ending.
-        names = [held.name for held in lease.locks.values()]
+        names = [held_lock.name for held_lock in lease.locks.values()]
         self._busy_names.update(names)
         asyncio.get_running_loop().call_at(lease.confirmed_s + lease.holder_s, self._mark_idle, names)
         self._lose(lease, f"the cluster has not responded for {give_up_s:.1f} s")
@@ -248,10 +248,10 @@ class LockKeeper:
 
     def _reconcile(self, lease: _Lease, tokens: dict[str, int], newest_token: int) -> None:
         """Compares the cluster's list with the known locks. Those after `newest_token` may be newer than the list."""
-        for token, held in list(lease.locks.items()):
-            if token <= newest_token and tokens.get(held.name) != token:
+        for token, held_lock in list(lease.locks.items()):
+            if token <= newest_token and tokens.get(held_lock.name) != token:
                 del lease.locks[token]
-                held.mark_lost("it was broken")
+                held_lock.mark_lost("it was broken")
         for name, token in tokens.items():
             if token not in lease.locks and name not in self._busy_names:
                 self._start_release(name, token)
@@ -262,6 +262,6 @@ def _now() -> float:
 
 
 async def _wait_until_released(locks: list[HeldLock]) -> None:
-    for held in locks:
-        while held.release is None or not held.release.done():
+    for held_lock in locks:
+        while held_lock.release is None or not held_lock.release.done():
             await asyncio.sleep(HEARTBEAT_GAP_MIN_S)
